@@ -2,7 +2,7 @@
 
     import pyleasehold
 
-    locks = pyleasehold.connect("redis://localhost")  # or postgres://, etcd://, kubernetes:, sqlite:
+    locks = pyleasehold.connect("redis://localhost")  # or postgres://, etcd://, consul://, kubernetes:, sqlite:
 
     with locks.mutex("report") as held:  # waits its turn; renewed in the background
         write_report(held.fencing_token)
@@ -11,9 +11,6 @@
     def send_invoices(): ...  # runs once a day, however many workers call it
 
 Everything works with `async with` and `async def` too. Events go to the logger "pyleasehold".
-
-For Consul, connect to "consul://host:8500?durable_sessions=yes". That option needs an ACL permission: see
-docs/reference/stores/consul.md#permissions in Leasehold's repository.
 """
 
 from ._errors import (

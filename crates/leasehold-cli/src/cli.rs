@@ -39,12 +39,12 @@ use crate::lock::request::LockArgs;
 #[command(name = "leasehold", version, after_help = HELP, max_term_width = 100)]
 pub(crate) struct Cli {
     /// The store: redis://host:6379, postgres://user@host/database, etcd://host:2379,
-    /// consul://host:8500?durable_sessions=yes, kubernetes:, sqlite:/path/to/file and others
+    /// consul://host:8500, kubernetes:, sqlite:/path/to/file and others
     ///
     /// Defaults to LEASEHOLD_STORE, then to the configuration file, then to this user's embedded store, which
     /// cron, --cron, --campaign and PID 1 use only if it is set as sqlite:. Keep passwords in the variable or the file, because all local users can read a command line.
     /// `sqlite:~/file` is relative to the home directory. Other relative paths are accepted only on the
-    /// command line. With Consul's ACLs, `durable_sessions` needs a permission: see "Consul" in the manual.
+    /// command line.
     #[arg(long, global = true, value_name = "URL")]
     pub(crate) store: Option<String>,
 

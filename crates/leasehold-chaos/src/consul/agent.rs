@@ -403,7 +403,16 @@ impl ConsulAgent {
 
     /// Creates an ACL token with rules such as `key_prefix "app/" { policy = "write" }`.
     #[track_caller]
+    ///
+    /// Like an operator, this also registers the node of the durable sessions, which few tokens may do.
     pub fn token(&self, name: &str, rules: &str) -> String {
+        let node = r#"{"Node": "leasehold-sessions", "SkipNodeUpdate": true}"#;
+        self.ask("PUT", "/v1/catalog/register", node);
+        self.bare_token(name, rules)
+    }
+
+    /// Like [`token`](Self::token), but registers no node.
+    pub fn bare_token(&self, name: &str, rules: &str) -> String {
         let rules = rules.replace('"', "\\\"");
         self.ask("PUT", "/v1/acl/policy", &format!("{{\"Name\": \"{name}\", \"Rules\": \"{rules}\"}}"));
         let token =

@@ -32,11 +32,11 @@ fn released_command() -> Option<String> {
 impl Client {
     fn start(self, host: &Host, agent: &ConsulAgent, arguments: &[&str]) -> Job {
         let (query, mode): (_, &[&str]) = match self {
-            Self::Writer => ("", &[]),
-            Self::Reader => ("", &["--shared"]),
-            Self::AllPermits => ("", &["--permits=2", "--take=2"]),
-            Self::NoLockDelay => ("?lock_delay=0s", &[]),
-            Self::Durable => ("?durable_sessions=yes", &[]),
+            Self::Writer => ("?durable_sessions=no", &[]),
+            Self::Reader => ("?durable_sessions=no", &["--shared"]),
+            Self::AllPermits => ("?durable_sessions=no", &["--permits=2", "--take=2"]),
+            Self::NoLockDelay => ("?durable_sessions=no&lock_delay=0s", &[]),
+            Self::Durable => ("", &[]),
             Self::Released => {
                 return Job::start_with(released_command().unwrap(), host, &agent.url(), arguments);
             }

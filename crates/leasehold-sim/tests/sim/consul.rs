@@ -17,7 +17,7 @@ use crate::claims::{claim, take};
 use crate::setup::{holders, on_one};
 
 fn start() -> Rc<Consul> {
-    Consul::with_query("")
+    Consul::with_query("?durable_sessions=no")
 }
 
 #[test]

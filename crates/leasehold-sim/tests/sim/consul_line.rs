@@ -25,7 +25,7 @@ pub(crate) struct Scene {
 pub(crate) fn scene(script: impl AsyncFnOnce(Scene) + 'static) {
     scripted(async move {
         report::set_tracing(false);
-        let consul = Consul::with_query("");
+        let consul = Consul::with_query("?durable_sessions=no");
         script(Scene { layout: add(consul.clone()), consul, is_over: Rc::default() }).await;
     });
 }

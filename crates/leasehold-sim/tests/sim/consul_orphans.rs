@@ -19,7 +19,7 @@ const ALL_PERMITS: Mode = Mode::Permit { count: 2, of: 2 };
 const MODES: [Mode; 3] = [Exclusive, Shared, ALL_PERMITS];
 
 fn start() -> Rc<Consul> {
-    Consul::with_query("")
+    Consul::with_query("?durable_sessions=no")
 }
 
 fn renewed(mode: Mode) -> Claim {
@@ -277,7 +277,7 @@ fn client_on_one_session_sweeps_until_it_is_idle() {
 
 #[test]
 fn only_a_durable_session_outlasts_its_agent_and_a_restart() {
-    let durable: fn() -> Rc<Consul> = || Consul::with_query("?durable_sessions=yes");
+    let durable: fn() -> Rc<Consul> = || Consul::with_query("");
     for (start, is_safe) in [(durable, true), (start, false)] {
         for mode in MODES {
             on_one(start, async move |consul, process| {

@@ -16,7 +16,7 @@ use crate::setup::{enqueue, on_one};
 
 fn rush(processes: usize) {
     scripted(async move {
-        let consul = Consul::with_query("");
+        let consul = Consul::with_query("?durable_sessions=no");
         let clients = Clients::start(consul.clone(), processes, ONE_OF_THREE).await;
         let capacity = clients.capacity().await;
         let goodput = clients.goodput(capacity * 10, ms(400)).await;

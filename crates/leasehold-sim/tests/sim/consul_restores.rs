@@ -22,7 +22,7 @@ const ONE_OF_TWO: Mode = Mode::Permit { count: 1, of: 2 };
 const TTL: Duration = Duration::from_secs(60);
 
 fn start() -> Rc<Consul> {
-    Consul::with_query("")
+    Consul::with_query("?durable_sessions=no")
 }
 
 fn renewed(name: &str) -> Claim {

@@ -115,7 +115,7 @@ fn break_on_a_quorum_removes_a_late_request_from_the_queue() {
 #[test]
 fn consul_frees_the_lock_of_a_late_request_whose_tombstone_was_deleted() {
     scripted(async {
-        let consul = Consul::with_query("");
+        let consul = Consul::with_query("?durable_sessions=no");
         on(add(consul.clone()), async move |process| {
             let holders =
                 || consul.holds(&Name::new("a").unwrap()).iter().map(|it| it.id).collect::<Vec<_>>();
@@ -139,7 +139,7 @@ fn consul_frees_the_lock_of_a_late_request_whose_tombstone_was_deleted() {
 #[test]
 fn consul_extends_a_lock_although_its_idle_session_was_destroyed() {
     scripted(async {
-        let consul = Consul::with_query("");
+        let consul = Consul::with_query("?durable_sessions=no");
         on(add(consul.clone()), async move |process| {
             let guard = process.locks.mutex("a").lock().await.unwrap();
             let earlier = process.locks.mutex("b").lock().await.unwrap();
@@ -156,7 +156,7 @@ fn consul_extends_a_lock_although_its_idle_session_was_destroyed() {
 #[test]
 fn consul_frees_such_a_lock_also_after_the_claim_has_expired() {
     scripted(async {
-        let consul = Consul::with_query("");
+        let consul = Consul::with_query("?durable_sessions=no");
         on(add(consul.clone()), async move |process| {
             let (mine, holders) = (claim("a", secs(10)), || consul.holds(&Name::new("a").unwrap()).len());
             let _keeps_the_session_alive = process.locks.mutex("b").ttl(secs(10)).lock().await.unwrap();
@@ -183,7 +183,7 @@ fn consul_removes_a_late_waiter_whose_tombstone_was_deleted() {
     for earlier_requests in 0..6 {
         let has_seen_one = has_seen_one.clone();
         scripted(async move {
-            let consul = Consul::with_query("");
+            let consul = Consul::with_query("?durable_sessions=no");
             on(add(consul.clone()), async move |process| {
                 let (mutex, name) = (process.locks.mutex("a"), Name::new("a").unwrap());
                 let _reader = mutex.clone().mode(Mode::Shared).lock().await.unwrap();

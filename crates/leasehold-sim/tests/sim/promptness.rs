@@ -253,7 +253,7 @@ fn waiter_is_served_at_once_by_a_promoted_replica() {
 fn waiter_on_consul_finds_the_end_of_a_lock_delay() {
     for (delay, retry) in [(secs(2), secs(3)), (secs(5), secs(7)), (TTL, TTL)] {
         scripted(async move {
-            let consul = Consul::with_query("");
+            let consul = Consul::with_query("?durable_sessions=no");
             let layout = add(consul.clone());
             let process = Process::start(layout.clone()).await;
             let _guard =

@@ -81,7 +81,7 @@ impl Workers {
     fn let_a_waiter_in(self) {
         for further in [ms(2), ms(40)] {
             scripted(async move {
-                let waits = self.waits(Consul::with_query(""), further, 4).await;
+                let waits = self.waits(Consul::with_query("?durable_sessions=no"), further, 4).await;
                 let limit = secs(2).max(self.work * 3);
                 assert!(waits.iter().all(|wait| *wait < limit), "{self:?}, {further:?}: {waits:?}");
             });
@@ -157,7 +157,8 @@ fn short_wait_on_consul_gets_a_free_lock_during_the_pause() {
 #[test]
 #[ignore = "prints the figures in bench/README.md: scripts/test long"]
 fn measure() {
-    let stores: [fn() -> Rc<dyn Backend>; 2] = [|| Consul::with_query(""), || Kubernetes::start()];
+    let stores: [fn() -> Rc<dyn Backend>; 2] =
+        [|| Consul::with_query("?durable_sessions=no"), || Kubernetes::start()];
     for (store, start) in ["Consul", "Kubernetes"].into_iter().zip(stores) {
         for workers in [1, 2].map(|processes| Workers { processes, waiter_races: false, ..ONE }) {
             for further in [0, 2, 40, 200].map(ms) {

@@ -271,8 +271,6 @@ fn errors_suggest_the_likely_fix() {
         ("[::1]:6379", "did you mean redis://[::1]:6379?"),
         ("localhost:2379", "did you mean etcd://localhost:2379?"),
         ("localhost:8500", "did you mean consul://localhost:8500?"),
-        ("localhost:8500", "durable_sessions=yes"),
-        ("consul://", "durable_sessions=yes"),
         ("redis://default:57?Wc90=3z@host", "write # as %23, / as %2F, ? as %3F"),
         ("consul://:57?Wc90=3z@host", "write # as %23, / as %2F, ? as %3F"),
         ("etcd://root:57?Wc90=3z@host", "write # as %23, / as %2F, ? as %3F"),

@@ -79,7 +79,7 @@ async fn consul_lock_takes_the_key_of_an_ended_session() {
 #[test]
 fn lock_delay_and_durable_sessions_add_no_request_to_a_free_lock_or_a_hand_off() {
     let (agent, ledger) = (ConsulAgent::start(), Ledger::default());
-    for parameters in ["", "durable_sessions=yes"] {
+    for parameters in ["", "durable_sessions=no"] {
         let (proxy, locks) = proxied(&agent, parameters);
         unlock(lock(&locks.mutex("a")));
         assert_eq!(proxy.count(about("a")), 2, "{:?}", proxy.commands());
@@ -98,8 +98,8 @@ fn lock_delay_and_durable_sessions_add_no_request_to_a_free_lock_or_a_hand_off()
 async fn only_a_durable_session_outlasts_its_agent() {
     let server = ConsulAgent::start();
     let agent = server.start_client();
-    let durable = open_store(&format!("{}/app?durable_sessions=yes", agent.url())).await.unwrap();
-    let plain = store_at(agent.port()).await;
+    let durable = open_store(&format!("{}/app", agent.url())).await.unwrap();
+    let plain = open_store(&format!("{}/app?durable_sessions=no", agent.url())).await.unwrap();
     for (store, severity) in [(&durable, Severity::Good), (&plain, Severity::Warning)] {
         let advice = store.diagnose().await.into_iter().find(|it| it.check == "durable_sessions");
         assert_eq!(advice.unwrap().severity, severity);
@@ -116,15 +116,30 @@ fn durable_sessions_need_node_write_only_once() {
     let agent = ConsulAgent::builder().acl().start();
     let [app, admin] =
         [("app", ""), ("admin", r#"node "leasehold-sessions" { policy = "write" }"#)].map(|(name, more)| {
-            let token = agent.token(
+            let token = agent.bare_token(
                 name,
                 &format!(r#"{KEYS} session "leasehold-sessions" {{ policy = "write" }} {more}"#),
             );
-            connect(&format!("consul://:{token}@127.0.0.1:{}/app?durable_sessions=yes", agent.port()))
+            connect(&format!("consul://:{token}@127.0.0.1:{}/app", agent.port()))
         });
     let error = block_on(app.mutex("a").lock()).unwrap_err();
-    assert!(error.kind() == ErrorKind::Rejected && error.to_string().contains("node write"), "{error}");
+    let fix = r#"doctor` once, with a token that also has the rule `node "leasehold-sessions" { policy = "write" }`"#;
+    assert!(error.kind() == ErrorKind::Rejected && error.to_string().contains(fix), "{error}");
     block_on(admin.diagnose());
     unlock(lock(&app.mutex("a")));
     block_on(app.write_note("a", "test", &Record::default(), HOUR)).unwrap();
+}
+
+#[test]
+fn token_for_the_agents_node_alone_is_told_the_missing_rule_and_can_still_read() {
+    let agent = ConsulAgent::builder().acl().start();
+    let token = agent.token("app", &format!(r#"{KEYS} session "{}" {{ policy = "write" }}"#, agent.node()));
+    let url = format!("consul://:{token}@127.0.0.1:{}/app", agent.port());
+    let locks = connect(&url);
+    let error = block_on(locks.mutex("a").lock()).unwrap_err();
+    let fix = r#"add the rule `session "leasehold-sessions" { policy = "write" }`"#;
+    assert!(error.kind() == ErrorKind::Rejected && error.to_string().contains(fix), "{error}");
+    assert!(!error.to_string().contains(&token), "{error}");
+    assert_eq!(block_on(locks.note("a", "test")).unwrap(), None);
+    unlock(lock(&connect(&format!("{url}?durable_sessions=no")).mutex("a")));
 }

@@ -86,7 +86,7 @@ fn client_agent_that_refuses_another_datacenter_is_not_an_outage() {
     }));
     let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
     assert!(
-        error.kind() == ErrorKind::Rejected && error.to_string().contains("durable_sessions=yes"),
+        error.kind() == ErrorKind::Rejected && error.to_string().contains("need a server agent"),
         "{error}"
     );
 }

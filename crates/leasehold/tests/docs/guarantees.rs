@@ -116,14 +116,7 @@ fn failure_table_gives_a_linked_verdict_for_every_store() {
             let (verdict, anchor) =
                 cell.split_once("](../reference/failures.md#").unwrap_or_else(|| panic!("no link: {cell}"));
             assert!(
-                [
-                    "[safe",
-                    "[safe if reclaimed",
-                    "[safe if noticed",
-                    "[**two holders** without `durable_sessions`",
-                    "[**two holders**"
-                ]
-                .contains(&verdict),
+                ["[safe", "[safe if reclaimed", "[safe if noticed", "[**two holders**"].contains(&verdict),
                 "not a verdict: {cell}"
             );
             assert!(anchor.ends_with(')') && !anchor.contains(' '), "more than a verdict: {cell}");

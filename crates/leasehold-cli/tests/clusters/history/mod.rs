@@ -102,8 +102,8 @@ fn on_consul_servers() {
 
 #[test]
 #[ignore = "takes minutes: scripts/test clusters"]
-fn on_consul_with_durable_sessions() {
-    run(|net, clients| Consul::start(net, 3, Agents::On(clients), "?durable_sessions=yes"), CONSUL);
+fn on_consul_without_durable_sessions() {
+    run(|net, clients| Consul::start(net, 3, Agents::On(clients), "?durable_sessions=no"), CONSUL);
 }
 
 const REDIS: &[(Fault, Duration)] =

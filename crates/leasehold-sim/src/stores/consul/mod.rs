@@ -98,14 +98,17 @@ pub struct Consul {
 }
 
 impl Consul {
-    /// Starts a cluster.
+    /// Starts a cluster for a script. Sessions belong to their agent, so that the script can end them.
     pub fn start() -> Rc<Self> {
-        Self::with_query(pick(&["", "?durable_jobs=yes", "?lock_delay=0s"]))
+        Self::with_query(&format!(
+            "?durable_sessions=no{}",
+            pick(&["", "&durable_jobs=yes", "&lock_delay=0s"])
+        ))
     }
 
     /// Like [`start`](Self::start), but the first session may need further requests, which no script expects.
     pub(crate) fn for_seed() -> Rc<Self> {
-        if chance(0.25) { Self::with_query("?durable_sessions=yes") } else { Self::start() }
+        if chance(0.25) { Self::with_query("") } else { Self::start() }
     }
 
     /// Starts a cluster whose clients end their URL with `query`.

@@ -50,14 +50,14 @@ const MAX_ATTEMPTS: usize = 4;
 
 /// Locks in one Consul cluster, accessed through one agent.
 ///
-/// Without `durable_sessions=yes`, a lock can get two holders after its holder's agent leaves the cluster. The option
-/// needs an ACL permission: see `docs/reference/stores/consul.md#permissions`.
+/// Its sessions belong to the catalog node `leasehold-sessions`, so they outlast an agent that leaves the cluster. With
+/// ACLs, that needs a permission: see `docs/reference/stores/consul.md#permissions`.
 ///
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// use leasehold::{Connector, stores::consul::{ConsulConfig, ConsulStore}};
-/// let config = ConsulConfig::from_url("consul://localhost/locks?durable_sessions=yes")?;
+/// let config = ConsulConfig::from_url("consul://localhost/locks")?;
 /// let locks = Connector::from_config(config).connect().await?;
 /// assert!(locks.store::<ConsulStore>().is_some());
 /// # Ok(()) }

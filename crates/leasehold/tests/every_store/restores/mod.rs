@@ -24,10 +24,3 @@ fn from_a_backup(kind: Kind) {
 fn emptied(kind: Kind) {
     scenario::run(kind, "", Empty);
 }
-
-/// An empty Consul also lacks the node to which such sessions belong.
-#[test]
-#[ignore = "the whole table takes minutes: scripts/test restores"]
-fn consul_with_durable_sessions_emptied() {
-    scenario::run(Kind::Consul, "durable_sessions=yes", Empty);
-}

@@ -81,7 +81,7 @@ impl Topology for Consul {
     }
 
     fn exception(&self, fault: Fault) -> Option<Exception> {
-        let ends_sessions = fault == Fault::AgentLeaves && !self.options.contains("durable_sessions");
+        let ends_sessions = fault == Fault::AgentLeaves && self.options.contains("durable_sessions=no");
         ends_sessions.then_some(Exception::FirstClientLoses)
     }
 }

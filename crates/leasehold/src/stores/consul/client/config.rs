@@ -20,7 +20,7 @@ pub const MAX_LOCK_DELAY: Duration = Duration::from_secs(60);
 pub const TOKEN_VARIABLE: &str = "LEASEHOLD_CONSUL_TOKEN";
 
 const FORM: UrlSyntax = UrlSyntax {
-    example: "consul://[:token@]host[:port][/prefix]?durable_sessions=yes[&dc=..&timeout=5s], and for TLS \
+    example: "consul://[:token@]host[:port][/prefix][?dc=..&timeout=5s], and for TLS \
               consuls:// with ca=FILE or fingerprint=SHA256, cert=FILE&key=FILE",
     secret: "token",
 };
@@ -47,7 +47,7 @@ impl LockDelay {
 ///
 /// ```
 /// use leasehold::stores::consul::ConsulConfig;
-/// let config = ConsulConfig::from_url("consul://:hunter2@localhost/locks?durable_sessions=yes")?;
+/// let config = ConsulConfig::from_url("consul://:hunter2@localhost/locks")?;
 /// assert!(!format!("{config:?}").contains("hunter2"));
 /// # Ok::<(), leasehold::Error>(())
 /// ```
@@ -74,8 +74,8 @@ impl ConsulConfig {
     /// - Password: the ACL token.
     /// - Path: the key prefix.
     /// - Parameters: `dc` (default: the agent's datacenter), `durable_jobs` (default `no`; with `yes`, the data of
-    ///   jobs outlasts a day and the agent that wrote it), `durable_sessions` (default `no`; with `yes`, sessions
-    ///   outlast an agent that leaves the cluster), `lock_delay` (0 to 60 s; default: each claim's
+    ///   jobs outlasts a day and the agent that wrote it), `durable_sessions` (default `yes`; with `no`, sessions
+    ///   end if their agent leaves the cluster, which can admit a second holder), `lock_delay` (0 to 60 s; default: each claim's
     ///   TTL, at most 60 s), `timeout` (default `5s`), `token_file`, and for TLS `ca`, `fingerprint`, `cert` and
     ///   `key` (see `docs/reference/tls.md`).
     ///
@@ -107,7 +107,7 @@ impl ConsulConfig {
             prefix: FORM.decoded(url.path().trim_start_matches('/').trim_end_matches('/'), "prefix")?,
             datacenter: None,
             has_durable_jobs: false,
-            has_durable_sessions: false,
+            has_durable_sessions: true,
             setup: Setup::default(),
             lock_delay: LockDelay::default(),
             timeout: DEFAULT_TIMEOUT,
@@ -172,8 +172,8 @@ impl ConsulConfig {
 
     /// Sets how long Consul blocks a lock after its holder's session is invalidated.
     ///
-    /// The default is the TTL, at most 60 s. A lock-delay shorter than the TTL allows two holders if the
-    /// agent's node leaves the cluster.
+    /// The default is the TTL, at most 60 s. A lock-delay shorter than the TTL allows two holders if a
+    /// session is destroyed.
     ///
     /// # Errors
     /// `Invalid` if it is longer than 60 s.
@@ -221,7 +221,8 @@ mod tests {
         assert_eq!(ttls.map(|ttl| plain.lock_delay.for_ttl(ttl).as_secs()), [10, 60, 60]);
         assert_eq!(&*plain.location(), "consul://[::1]:8500");
         assert_eq!(read("consuls://h/").port, 8501);
-        assert!(!plain.has_durable_jobs && !plain.has_durable_sessions);
+        assert!(!plain.has_durable_jobs && plain.has_durable_sessions);
+        assert!(!read("consul://h?durable_sessions=no").has_durable_sessions);
         let is_durable = |value| read(&format!("consul://h?durable_jobs={value}")).has_durable_jobs;
         assert_eq!(["yes", "True", "1", "no", "OFF"].map(is_durable), [true, true, true, false, false]);
     }
