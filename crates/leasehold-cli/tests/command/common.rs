@@ -229,8 +229,6 @@ pub(crate) fn with_env(kind: Kind, scenario: fn(&TestEnv)) {
     scenario(&match kind {
         Kind::Sqlite => TestEnv::new(),
         Kind::Postgres => TestEnv::with_store(site.patient_url()),
-        // Otherwise it keeps a job's data for only a day.
-        Kind::Consul => TestEnv::with_store(site.url_with("durable_jobs=yes")),
         _ => TestEnv::with_store(site.url()),
     });
 }

@@ -135,8 +135,8 @@ fn consul_snapshots_keep_their_jobs_and_tokens() {
         let agent = ConsulAgent::start();
         let restored = agent.consul().args(["snapshot", "restore"]).arg(folder.join("consul.snap")).output();
         assert!(restored.as_ref().unwrap().status.success(), "{restored:?}");
-        for (prefix, option) in [("sessions", ""), ("durable", "&durable_jobs=yes")] {
-            let url = format!("consul://{}/{prefix}?durable_sessions=yes{option}", agent.address());
+        for prefix in ["sessions", "durable"] {
+            let url = format!("consul://{}/{prefix}", agent.address());
             check(
                 &TestEnv::with_store(url),
                 &version,

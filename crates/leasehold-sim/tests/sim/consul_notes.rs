@@ -3,17 +3,15 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use leasehold::Locks;
 use leasehold::admin::Record;
 use leasehold::clock::sleep;
 use leasehold::once::{DAY, JobState, Outcome, Schedule};
-use leasehold::stores::consul::{ConsulConfig, ConsulStore};
-use leasehold::{ErrorKind, Guard, Locks};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::Fate::{Delivered, Late};
 use leasehold_sim::network::script;
 use leasehold_sim::process::Process;
 use leasehold_sim::random::secs;
-use leasehold_sim::scheduler::Executor;
 use leasehold_sim::scripted;
 use leasehold_sim::stores::consul::{Consul, record};
 
@@ -22,7 +20,7 @@ use crate::setup::on_one;
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn start() -> Rc<Consul> {
-    Consul::with_query("?durable_jobs=yes")
+    Consul::with_query("?durable_sessions=no")
 }
 
 async fn runs(locks: &Locks, name: &str, schedule: &Schedule) -> bool {
@@ -76,6 +74,17 @@ fn job_keeps_its_data_when_the_agent_leaves() {
 }
 
 #[test]
+fn durable_note_outlives_the_session_of_the_one_that_it_has_replaced() {
+    on_one(start, async |consul, process| {
+        for keep in [secs(600), DAY * 30] {
+            process.locks.write_note("a", "k", &Record::default(), keep).await.unwrap();
+        }
+        consul.end_all_sessions();
+        assert!(process.locks.note("a", "k").await.unwrap().is_some());
+    });
+}
+
+#[test]
 fn late_pause_does_not_undo_a_later_resume() {
     on_one(start, async |consul, process| {
         let locks = &process.locks;
@@ -104,59 +113,6 @@ fn durable_note_ends_at_its_deadline_by_the_readers_clock() {
         is_seen(DAY * 30, false).await;
         write(&layout, DAY * 30, "a", HOUR * 2).await;
         is_seen(DAY * 30 + HOUR, true).await;
-    });
-}
-
-async fn without_the_option() -> Locks {
-    let config = ConsulConfig::from_url("consul://simulated.invalid/locks").unwrap();
-    Locks::over(ConsulStore::connect(config, Executor::Keeper.runtime()).await.unwrap()).unwrap()
-}
-
-#[test]
-fn pause_outlives_the_session_of_the_one_that_it_has_replaced() {
-    on_one(start, async |consul, process| {
-        without_the_option().await.pause_job("a", HOUR, "").await.unwrap();
-        assert!(process.locks.jobs().await.unwrap().incomplete.is_some());
-        process.locks.pause_job("a", DAY * 30, "").await.unwrap();
-        consul.end_all_sessions();
-        let list = process.locks.jobs().await.unwrap();
-        assert_eq!((list.jobs[0].state, list.incomplete), (JobState::Paused, None));
-    });
-}
-
-#[test]
-fn host_without_the_option_does_not_cut_a_long_pause_short() {
-    on_one(start, async |consul, process| {
-        let (locks, other) = (&process.locks, without_the_option().await);
-        let (job, daily) = (locks.mutex("a"), Schedule::every(DAY).unwrap());
-        let work = async |_: &Guard| {
-            locks.pause_job("a", DAY * 30, "").await.unwrap();
-            Ok::<_, ()>(Box::pin(other.stop_job("a", "")).await)
-        };
-        let Ok(Outcome::Ran(Ok(Err(error)))) = Box::pin(job.run_once(&daily, work)).await else {
-            panic!("the stop has written the pause again");
-        };
-        assert_eq!(error.kind(), ErrorKind::Rejected);
-        assert!(error.advice().unwrap().contains("durable_jobs=yes"), "{error}");
-        consul.end_all_sessions();
-        assert!(other.resume_job("a").await.unwrap());
-        assert!(!locks.resume_job("a").await.unwrap());
-    });
-}
-
-#[test]
-fn host_without_the_option_neither_declares_nor_stops_a_durable_job() {
-    on_one(start, async |consul, process| {
-        let (locks, other) = (&process.locks, without_the_option().await);
-        let (job, daily) = (locks.mutex("a"), Schedule::every(DAY).unwrap());
-        let work = async |_: &Guard| Ok::<_, ()>(Box::pin(other.stop_job("a", "")).await);
-        let Ok(Outcome::Ran(Ok(Err(stop)))) = Box::pin(job.run_once(&daily, work)).await else {
-            panic!("the run was stopped");
-        };
-        let declaration = Box::pin(other.declare_job("a", &daily)).await.unwrap_err();
-        assert_eq!([stop.kind(), declaration.kind()], [ErrorKind::Rejected; 2]);
-        consul.end_all_sessions();
-        assert_eq!(Box::pin(locks.history("a")).await.unwrap().runs().len(), 1);
     });
 }
 

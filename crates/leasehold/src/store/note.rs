@@ -28,8 +28,6 @@ pub(crate) struct Reading {
     pub(crate) note: Option<Note>,
     /// Whether something is there that is no note, or has no readable record.
     pub(crate) is_damaged: bool,
-    /// For a note on Consul: whether it ends with a session of the agent that wrote it.
-    pub(crate) ends_with_session: Option<bool>,
     /// The store's Unix time, if it has a clock of its own.
     pub(crate) now: Option<Duration>,
 }
@@ -39,11 +37,10 @@ impl Reading {
     fn of(view: LockView) -> Self {
         let is_damaged =
             view.holder.as_ref().is_some_and(|holder| holder.id.is_none() || holder.record.is_none());
-        let ends_with_session = view.holder.as_ref().and_then(|holder| holder.ends_with_session);
         let note = view.holder.and_then(|Holder { id, remaining, since_unix_micros, record, .. }| {
             Some(Note { record: record.unwrap_or_default(), since_unix_micros, remaining, id: id? })
         });
-        Self { note, is_damaged, ends_with_session, now: view.now_unix_micros.map(Duration::from_micros) }
+        Self { note, is_damaged, now: view.now_unix_micros.map(Duration::from_micros) }
     }
 
     /// The claim that a [`swap`] has to replace.

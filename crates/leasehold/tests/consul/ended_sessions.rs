@@ -42,7 +42,7 @@ async fn short_lived_clients_delete_only_what_ended_sessions_no_longer_need() {
     let has_tombstones = || agent.call("GET", "/v1/kv/app/.gone/?keys", "").status == 200;
     assert!(has_tombstones());
 
-    let nested = leasehold::connect(&format!("{url}/kept?durable_jobs=yes")).await.unwrap();
+    let nested = leasehold::connect(&format!("{url}/kept")).await.unwrap();
     nested.write_note("a", "test", &Record::default(), HOUR * 2).await.unwrap();
     agent.ask("PUT", &format!("/v1/kv/app/kept-theirs/.lock?flags={}", 0x2ddc_cbc0_58a5_0c18_u64), "");
     agent.ask("PUT", "/v1/kv/app/kept-data/.lock-member-1", "data");

@@ -130,10 +130,7 @@ fn check_warns_of_a_store_that_the_runner_would_refuse() {
     let said = |flags| env.expect(&format!("$L {flags} cron --check crontab >/dev/null"), 0, "");
     assert!(said("--local-store deny").contains("will not start"));
     assert!(said("--store bogus:").contains("will not start"));
-    assert!(said("--store consul://db.invalid").contains("add durable_jobs=yes"));
-    assert!(said("--store consul://db.invalid?durable_jobs=no").contains("will never run"));
-    assert_eq!(said("--store consul://db.invalid?durable_jobs=yes"), "");
-    assert_eq!(said("--store consul://db.invalid?durable_jobs=true"), "");
+    assert_eq!(said("--store consul://db.invalid"), "");
 }
 
 #[test]

@@ -14,7 +14,6 @@ use self::others::{Consul, Etcd, Kubernetes, Postgres, Sqlite};
 use self::redis::{Sentinel, Servers, Shards};
 use crate::common::{Running, TestEnv, eventually, json_lines, text};
 use crate::jobs::fleet::{HANG, quiet_line, states};
-use crate::stores::consul::DURABLE;
 use crate::stores::permissions::{GRACE, PREFIX};
 use crate::stores::servers::assert_has;
 
@@ -148,39 +147,6 @@ fn repair(site: &impl Installation, host: &Host, reader: &TestEnv) {
     reader.exits(0, ["jobs", "check"]);
 }
 
-/// A store that cannot keep a month refuses what is too long, and warns of the rest. It keeps that through a restart.
-fn short_month(mut site: impl Installation, advice: &str) {
-    let urls = site.urls();
-    let (first, second) = Host::pair(urls.first_host, urls.second_host);
-    let reader = TestEnv::with_store(urls.reader);
-    let pause = |host: &Host, name, span, code| {
-        assert_has(&text(&host.env.exits(code, ["jobs", "pause", name, "--for", span]).stderr), advice);
-    };
-    let look = |jobs| {
-        assert_eq!(states(&reader, 0, &["ls"]), jobs);
-        assert_has(&text(&reader.exits(1, ["jobs", "check"]).stderr), advice);
-    };
-    assert_has(&first.run(MIGRATION, 64, ""), advice);
-    first.run_daily("lost", 0, "ran\n");
-    second.run_daily("report", 0, "ran\n");
-    second.run_daily("broken", 3, "ran\n");
-    second.run(PURGE, 0, "ran\n");
-    second.env.expect(&format!("$L jobs declare planned {} >/dev/null", second.daily), 0, "");
-    pause(&second, "purge", "20days", 64);
-    pause(&second, "purge", "20h", 0);
-    second.stop("runaway", second.start("runaway", "30s"));
-    look("broken:failed runaway:failed purge:paused lost:ok planned:ok report:ok");
-
-    site.lose_first_host();
-    site.restart();
-    look("broken:failed runaway:failed purge:paused planned:ok report:ok");
-    second.run_daily("report", 0, "");
-    second.run_daily("broken", 3, "");
-    second.run_daily("--retry-failed runaway", 123, "");
-    second.run(PURGE, 0, "");
-    second.run_daily("lost", 0, "ran\n");
-}
-
 fn month<S: Installation>(mut site: S) {
     let urls = site.urls();
     let (first, second) = Host::pair(urls.first_host, urls.second_host);
@@ -223,7 +189,7 @@ fn without_a_grace(kind: Kind) {
         Kind::Sqlite => month(Sqlite(TestEnv::new())),
         Kind::Postgres => month(Postgres::start(String::new())),
         Kind::Etcd => month(Etcd::start()),
-        Kind::Consul => month(Consul::start(format!("?{DURABLE}"))),
+        Kind::Consul => month(Consul::start()),
         Kind::Kubernetes => month(Kubernetes::start()),
         _ => month_on_redis(kind, "prefix=lock:"),
     }
@@ -239,10 +205,4 @@ fn with_a_grace(kind: Kind) {
         Kind::Postgres => month(Postgres::start(format!("?grace={GRACE:?}"))),
         _ => month_on_redis(kind, &format!("{PREFIX}&grace={GRACE:?}")),
     }
-}
-
-#[test]
-#[ignore = "is slow to restart: scripts/test month"]
-fn consul_without_durable_jobs() {
-    short_month(Consul::start(String::new()), DURABLE);
 }

@@ -91,17 +91,16 @@ pub(super) struct Consul {
     client: ConsulAgent,
     writer: String,
     reader: String,
-    query: String,
 }
 
 impl Consul {
-    pub(super) fn start(query: String) -> Self {
+    pub(super) fn start() -> Self {
         let server = ConsulAgent::builder().persistent().acl().start();
         let page = book::read("docs/reference/stores/consul.md");
         let (rules, _) = page.split_once("```hcl\n").unwrap().1.split_once("```").unwrap();
         let writer = server.token("writer", &rules.replace('\n', "\\n"));
         let reader = server.token("reader", &printed("jobs.md", "key_prefix"));
-        Self { client: server.start_client(), server, writer, reader, query }
+        Self { client: server.start_client(), server, writer, reader }
     }
 }
 
@@ -109,9 +108,7 @@ impl Installation for Consul {
     const TTL: &str = "60s";
 
     fn urls(&self) -> Urls {
-        let url = |agent: &ConsulAgent, token| {
-            format!("consul://:{token}@127.0.0.1:{}/prefix{}", agent.port(), self.query)
-        };
+        let url = |agent: &ConsulAgent, token| format!("consul://:{token}@127.0.0.1:{}/prefix", agent.port());
         Urls {
             first_host: url(&self.client, &self.writer),
             second_host: url(&self.server, &self.writer),

@@ -1,23 +1,17 @@
-//! Jobs on Consul, whose sessions end when a host's agent leaves.
+//! Jobs on Consul, where a host's agent can leave.
 
 use leasehold_chaos::consul::ConsulAgent;
 
-use super::servers::{assert_has, finding};
-use crate::common::{TestEnv, eventually, text};
+use super::servers::assert_has;
+use crate::common::{TestEnv, eventually, parse_json};
 use crate::jobs::fleet::quiet_line;
-
-pub(crate) const DURABLE: &str = "durable_jobs=yes";
-
-pub(crate) fn durable(url: &str) -> TestEnv {
-    TestEnv::with_store(format!("{url}?{DURABLE}"))
-}
 
 #[test]
 #[ignore = "needs consul"]
 fn jobs_keep_their_data_when_the_writing_host_leaves() {
     let server = ConsulAgent::start();
     let web = server.start_client();
-    let [here, there] = [web.url(), server.url()].map(|url| durable(&url));
+    let [here, there] = [web.url(), server.url()].map(TestEnv::with_store);
     let line = format!("--cron '{}' --time-zone UTC", quiet_line("*"));
     let jobs = format!(
         "$L run {line} report -- echo report && $L run --once-per 10m --slot v8 migrate -- echo migrate"
@@ -27,9 +21,12 @@ fn jobs_keep_their_data_when_the_writing_host_leaves() {
     here.expect("$L run --record purge -- true && $L jobs pause purge --for 12h >/dev/null", 0, "");
 
     web.leave();
-    eventually("its sessions have ended", || server.sessions() == 0);
+    let sessions = parse_json(server.ask("GET", "/v1/session/list", "").as_bytes());
+    for session in sessions.as_array().unwrap() {
+        server.destroy_session(session["ID"].as_str().unwrap());
+    }
     there.expect(&jobs, 0, "");
-    there.expect("$L run --record purge -- echo purge", 0, "");
+    there.expect("$L run --record purge -- echo purge", 125, "");
     there.expect("$L jobs check >out; echo $?; grep -c broken out", 0, "1\n1\n");
     there.expect("$L jobs resume purge >/dev/null && $L run --record purge -- echo purge", 0, "purge\n");
 }
@@ -43,7 +40,7 @@ fn jobs_outlast_a_day_with_the_permissions_of_the_manual() {
     let (required, _) = rules.split_once("agent_prefix").unwrap();
     for (name, rules) in [("all", rules), ("required", required)] {
         let token = agent.token(name, &rules.replace('\n', "\\n"));
-        let env = durable(&format!("consul://:{token}@127.0.0.1:{}/prefix/{name}", agent.port()));
+        let env = TestEnv::with_store(format!("consul://:{token}@127.0.0.1:{}/prefix/{name}", agent.port()));
         eventually("the token is known", || env.run(["run", "x", "--", "true"]).status.success());
         let jobs = format!(
             "$L run --cron '{}' --time-zone UTC weekdays -- echo a && $L run --once-per 30days --slot v8 x -- echo b",
@@ -55,56 +52,6 @@ fn jobs_outlast_a_day_with_the_permissions_of_the_manual() {
         env.exits(0, ["jobs", "pause", "x", "--for", "30days"]);
         assert_eq!(env.expect("$L jobs --json | grep -c state...paused", 0, "1\n"), "");
     }
-}
-
-#[test]
-#[ignore = "needs consul"]
-fn each_limit_of_sessions_advises_the_option() {
-    let agent = ConsulAgent::start();
-    let env = TestEnv::with_store(agent.url());
-    env.expect("$L run --record x -- true", 0, "");
-    for (code, arguments) in [
-        (0, "jobs"),
-        (0, "jobs check"),
-        (0, "jobs pause x --for 24h"),
-        (64, "jobs pause x --for 25h"),
-        (64, "jobs declare y --cron @weekly"),
-        (64, "run --once-per 30days --slot v8 y -- true"),
-    ] {
-        let output = env.exits(code, arguments.split(' '));
-        assert_has(&text(&output.stderr), "24 hours");
-        assert_has(&text(&output.stderr), DURABLE);
-    }
-    let advice = finding(&env, 0, "durable_jobs");
-    assert_eq!(advice["severity"], "warning");
-    assert_has(&advice["meaning"], DURABLE);
-    assert_eq!(finding(&durable(&agent.url()), 0, "durable_jobs")["found"], "yes");
-}
-
-#[test]
-#[ignore = "needs consul"]
-fn hosts_with_and_without_the_option_share_their_jobs() {
-    let agent = ConsulAgent::start();
-    let (with, without) = (durable(&agent.url()), TestEnv::with_store(agent.url()));
-    let daily = format!("$L run --cron '{}' --time-zone UTC daily -- echo ran", quiet_line("*"));
-    let sync = "$L run --record sync -- echo ran";
-    for (first, second) in [(&with, &without), (&without, &with)] {
-        first.expect(&daily, 0, "ran\n");
-        second.expect(&daily, 0, "");
-        second.exits(0, ["jobs", "clear", "daily"]);
-        first.expect(sync, 0, "ran\n");
-        first.exits(0, ["jobs", "pause", "sync", "--for", "12h"]);
-        second.expect(sync, 0, "");
-        second.exits(0, ["jobs", "resume", "sync"]);
-        first.expect(sync, 0, "ran\n");
-    }
-
-    // The list warns until a host with the option has written each job again.
-    assert_has(&with.expect("$L jobs check >/dev/null", 0, ""), "without durable_jobs=yes");
-    with.expect(&format!("{daily} && {sync}"), 0, "ran\nran\n");
-    assert_eq!(with.expect("$L jobs check >/dev/null", 0, ""), "");
-    without.exits(0, ["jobs", "forget", "*"]);
-    with.expect("$L jobs --json", 0, "");
 }
 
 #[test]

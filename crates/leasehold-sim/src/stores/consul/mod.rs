@@ -100,10 +100,7 @@ pub struct Consul {
 impl Consul {
     /// Starts a cluster for a script. Sessions belong to their agent, so that the script can end them.
     pub fn start() -> Rc<Self> {
-        Self::with_query(&format!(
-            "?durable_sessions=no{}",
-            pick(&["", "&durable_jobs=yes", "&lock_delay=0s"])
-        ))
+        Self::with_query(&format!("?durable_sessions=no{}", pick(&["", "", "&lock_delay=0s"])))
     }
 
     /// Like [`start`](Self::start), but the first session may need further requests, which no script expects.

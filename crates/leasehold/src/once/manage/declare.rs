@@ -63,7 +63,6 @@ impl Locks {
             }
             // Only now does a store that connects on first use know its limits.
             schedule.check_fits(&self.guarantees()).map_err(|error| error.for_name(&name))?;
-            self.check_stays_durable(&name, &reading)?;
             let now = self.time_of(&reading);
             earlier.check_zone(schedule, now).map_err(|error| error.for_name(&name))?;
             let keep = retention(schedule.two_periods(now), schedule.overdue_after);

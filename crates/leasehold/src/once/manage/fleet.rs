@@ -19,8 +19,6 @@ use crate::types::{
 const CONCURRENCY: usize = 64;
 const HOLDER_IN_DOUBT: &str = "the store is in a grace period or lacks a node, so a run that has crashed can \
                                show as running";
-const WRITTEN_WITH_SESSION: &str = "a job's run or pause was stored without durable_jobs=yes, so Consul can soon \
-                                    lose it; give every host that option, and repeat such a pause";
 
 /// The jobs of a store.
 ///
@@ -66,8 +64,6 @@ struct Notes {
     card: Option<Card>,
     orders: Option<Box<Orders>>,
     damaged: Option<&'static str>,
-    /// Whether one of them ends with a session of Consul.
-    ends_with_session: bool,
     read_at: Option<SystemTime>,
 }
 
@@ -89,7 +85,6 @@ impl Notes {
             }
             _ => return,
         };
-        self.ends_with_session |= reading.ends_with_session == Some(true);
         if reading.is_damaged || !is_whole {
             self.damaged = Some(part);
         }
@@ -137,9 +132,7 @@ impl Locks {
         }
         let lacks_history =
             found.values().any(|it| it.card.as_ref().is_some_and(Card::has_run) && it.history.is_none());
-        let has_session = found.values().any(|notes| notes.ends_with_session);
-        let doubt = self.doubt(lacks_history, scan).or(has_session.then_some(WRITTEN_WITH_SESSION));
-        let incomplete = doubt.map(String::from);
+        let incomplete = self.doubt(lacks_history, scan).map(String::from);
         let mut list = JobList { jobs: Vec::with_capacity(found.len()), damaged: Vec::new(), incomplete };
         let mut found = found.into_iter();
         while found.len() > 0 {
@@ -186,8 +179,6 @@ impl Locks {
             Some("the store may evict any key; set maxmemory-policy noeviction")
         } else if store.may_evict && lacks_history {
             Some("the store seems to have evicted histories; set maxmemory-policy noeviction")
-        } else if store.notes_end_with_sessions {
-            store.session_warning()
         } else if store.most_note_ttl() < RETENTION {
             Some("this store cannot remember a silent job for 35 days")
         } else {

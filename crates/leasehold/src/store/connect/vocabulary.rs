@@ -26,17 +26,13 @@ pub(crate) fn is_one_of(value: &str, allowed: &[&str]) -> bool {
     allowed.iter().any(|allowed| allowed.eq_ignore_ascii_case(value))
 }
 
-/// Whether the value of a URL parameter is one of the words for true.
-pub fn is_true(value: &str) -> bool {
-    is_one_of(value, TRUE)
-}
-
 impl UrlSyntax {
     pub(crate) fn yes_or_no(self, text: &str, part: &str) -> Result<bool> {
-        if !is_true(text) && !is_one_of(text, FALSE) {
+        let is_true = is_one_of(text, TRUE);
+        if !is_true && !is_one_of(text, FALSE) {
             return Err(self.bad(format!("{part} must be yes or no, not {}", self.shown(text))));
         }
-        Ok(is_true(text))
+        Ok(is_true)
     }
 }
 

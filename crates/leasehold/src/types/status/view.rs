@@ -209,9 +209,6 @@ pub struct Holder {
     /// The TTL of its lease, on a store that cannot tell how much of that is `remaining`.
     #[serde(skip)]
     pub(crate) ttl: Option<Duration>,
-    /// For a note on Consul: whether it ends with a session of the agent that wrote it.
-    #[serde(skip)]
-    pub(crate) ends_with_session: Option<bool>,
 }
 
 /// What errors and logs say in the place of a foreign key's value.

@@ -59,8 +59,7 @@ pub(crate) async fn guarantees(client: &Client, config: &ConsulConfig) -> Result
         guarantees.least_ttl = min_ttl.filter(|min_ttl| !min_ttl.is_zero()).unwrap_or(MIN_TTL);
     }
     // Without a session, a note can last as long as on any other store.
-    guarantees.longer_note_ttl = config.has_durable_jobs.then_some(guarantees.most_ttl);
-    guarantees.notes_end_with_sessions = !config.has_durable_jobs;
+    guarantees.longer_note_ttl = Some(guarantees.most_ttl);
     guarantees.most_ttl = MAX_TTL;
     // The leader expires a session after twice its TTL, and the lock-delay follows.
     guarantees.slack = lock_delay.configured().unwrap_or_default() + ELECTION_SLACK;

@@ -60,7 +60,6 @@ pub struct ConsulConfig {
     pub(crate) login: Login,
     pub(crate) prefix: String,
     pub(crate) datacenter: Option<String>,
-    pub(crate) has_durable_jobs: bool,
     pub(crate) has_durable_sessions: bool,
     pub(crate) setup: Setup,
     pub(crate) lock_delay: LockDelay,
@@ -73,11 +72,10 @@ impl ConsulConfig {
     /// - Scheme: `consul` (HTTP, default port 8500) or `consuls` (HTTPS, default port 8501).
     /// - Password: the ACL token.
     /// - Path: the key prefix.
-    /// - Parameters: `dc` (default: the agent's datacenter), `durable_jobs` (default `no`; with `yes`, the data of
-    ///   jobs outlasts a day and the agent that wrote it), `durable_sessions` (default `yes`; with `no`, sessions
-    ///   end if their agent leaves the cluster, which can admit a second holder), `lock_delay` (0 to 60 s; default: each claim's
-    ///   TTL, at most 60 s), `timeout` (default `5s`), `token_file`, and for TLS `ca`, `fingerprint`, `cert` and
-    ///   `key` (see `docs/reference/tls.md`).
+    /// - Parameters: `dc` (default: the agent's datacenter), `durable_sessions` (default `yes`; with `no`, sessions
+    ///   end if their agent leaves the cluster, which can admit a second holder), `lock_delay` (0 to 60 s; default:
+    ///   each claim's TTL, at most 60 s), `timeout` (default `5s`), `token_file`, and for TLS `ca`, `fingerprint`,
+    ///   `cert` and `key` (see `docs/reference/tls.md`). `durable_jobs` is accepted, and has no effect.
     ///
     /// # Errors
     /// `Invalid`, naming the incorrect part.
@@ -106,7 +104,6 @@ impl ConsulConfig {
             login: Login::new(&LOGIN, None, token.and_then(non_empty)),
             prefix: FORM.decoded(url.path().trim_start_matches('/').trim_end_matches('/'), "prefix")?,
             datacenter: None,
-            has_durable_jobs: false,
             has_durable_sessions: true,
             setup: Setup::default(),
             lock_delay: LockDelay::default(),
@@ -129,7 +126,8 @@ impl ConsulConfig {
                 }
                 self.datacenter = Some(name);
             }
-            "durable_jobs" => self.has_durable_jobs = FORM.yes_or_no(value, key)?,
+            // Clients of 0.1.11 need it, and may share their URL with this one.
+            "durable_jobs" => _ = FORM.yes_or_no(value, key)?,
             "durable_sessions" => self.has_durable_sessions = FORM.yes_or_no(value, key)?,
             "timeout" => self.timeout = FORM.duration(value, "timeout")?,
             "lock_delay" => self.lock_delay = LockDelay(Some(FORM.duration(value, "lock_delay")?)),
@@ -137,7 +135,7 @@ impl ConsulConfig {
             _ if self.tls.take_parameter(FORM, key, value)? => {}
             _ => {
                 return Err(FORM.bad(format!(
-                    "unknown parameter {} (known: dc, durable_jobs, durable_sessions, lock_delay, timeout, \
+                    "unknown parameter {} (known: dc, durable_sessions, lock_delay, timeout, \
                      token_file, and for TLS ca, fingerprint, cert, key)",
                     FORM.shown(key)
                 )));
@@ -221,9 +219,8 @@ mod tests {
         assert_eq!(ttls.map(|ttl| plain.lock_delay.for_ttl(ttl).as_secs()), [10, 60, 60]);
         assert_eq!(&*plain.location(), "consul://[::1]:8500");
         assert_eq!(read("consuls://h/").port, 8501);
-        assert!(!plain.has_durable_jobs && plain.has_durable_sessions);
-        assert!(!read("consul://h?durable_sessions=no").has_durable_sessions);
-        let is_durable = |value| read(&format!("consul://h?durable_jobs={value}")).has_durable_jobs;
+        assert!(plain.has_durable_sessions && read("consul://h?durable_jobs=yes").has_durable_sessions);
+        let is_durable = |value| read(&format!("consul://h?durable_sessions={value}")).has_durable_sessions;
         assert_eq!(["yes", "True", "1", "no", "OFF"].map(is_durable), [true, true, true, false, false]);
     }
 

@@ -1,5 +1,5 @@
 //! Notes. One either ends with the session that holds its key, or is *durable*: it has no session, and carries its
-//! deadline. Both forms are always read, and the option `durable_jobs` decides which is written.
+//! deadline. Only a brief note is written with a session, but any note is read in both forms.
 //!
 //! Each call reads the key, and then writes it if it is unchanged, so a late request changes no later note. A note's
 //! claim is neither renewed nor withdrawn, so it needs no tombstone, and no place in the ledger.
@@ -24,13 +24,11 @@ const BRIEF: Duration = Duration::from_secs(3600);
 /// What the key of a note holds now. That may be a value that is no note.
 pub(crate) fn holder(entry: &Entry) -> Option<Holder> {
     let Some(deadline) = note_deadline(entry) else {
-        let holder = Occupant::of(Some(entry)).into_holder(None)?;
-        return Some(Holder { ends_with_session: holder.id.map(|_| true), ..holder });
+        return Occupant::of(Some(entry)).into_holder(None);
     };
     let remaining = deadline.checked_sub(clock::wall()).filter(|left| !left.is_zero())?;
     let token = FencingToken::new(entry.modify_index);
-    let holder = Occupant::Claim { value: Value::read(&entry.value)?, token }.into_holder(Some(remaining))?;
-    Some(Holder { ends_with_session: Some(false), ..holder })
+    Occupant::Claim { value: Value::read(&entry.value)?, token }.into_holder(Some(remaining))
 }
 
 impl ConsulStore {
@@ -100,14 +98,10 @@ impl ConsulStore {
         self.client.entry(&self.keyspace.key(&note.name), self.client.timeout_for(note.ttl)).await
     }
 
-    fn is_durable(&self, note: &Claim) -> bool {
-        !self.guarantees.notes_end_with_sessions && (note.ttl >= BRIEF || note.name.is_last_proof_of_run())
-    }
-
     /// Puts the note in the place of `old`. Returns `None` if the key has changed, or the session has ended.
     async fn write_note(&self, old: Option<&Entry>, note: &Claim) -> Result<Option<FencingToken>> {
         let key = self.keyspace.key(&note.name);
-        if !self.is_durable(note) {
+        if note.ttl < BRIEF && !note.name.is_last_proof_of_run() {
             return self.write_with_session(&key, old, note).await;
         }
         let deadline = Value::token_for_deadline(clock::wall() + note.ttl);

@@ -1,5 +1,7 @@
 //! The command of the last release shares each store with today's, as during an upgrade or a rollback.
 
+mod consul;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +16,6 @@ use crate::common::{
     LEASEHOLD, Running, TestEnv, eventually, json_lines, new_session, parse_json, read_until, text,
 };
 use crate::jobs::fleet::quiet_line;
-use crate::stores::consul::durable;
 
 /// A host with one version of the command.
 struct Host<'a> {
@@ -390,128 +391,6 @@ fn waiters_of_both_versions_take_turns_on_a_quorum() {
         tokens.extend(written.lines().map(|token| token.parse::<u64>().unwrap()));
         assert!(tokens.len() == 13 && tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
     }
-}
-
-/// Both versions on Consul, each with an agent of its own. The callback lets the first one's agent leave.
-fn share_jobs_on_consul(programs: [&str; 2], then: impl FnOnce(&Host<'_>, &Host<'_>, &dyn Fn())) {
-    let server = ConsulAgent::start();
-    let client = server.start_client();
-    let envs = [client.url(), server.url()].map(TestEnv::with_store);
-    let [first, second] = [0, 1].map(|at| Host { program: programs[at], env: &envs[at] });
-    let leave = || {
-        client.leave();
-        let path = format!("/v1/session/node/{}", client.node());
-        eventually("its sessions have ended", || !server.ask("GET", &path, "").contains("ID"));
-    };
-    then(&first, &second, &leave);
-}
-
-/// A daily job, a slot, and a job that runs at every call. Each prints `ran`.
-fn three_jobs() -> [String; 3] {
-    let hour = (leasehold::clock::wall().as_secs() / 3600 + 12) % 24;
-    let daily = format!("--once-per 1day --period-start {hour:02}:00 daily");
-    [&daily, "--once-per 10m --slot v8 slot", "--record sync"].map(|job| format!("run {job} -- echo ran"))
-}
-
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn each_version_honours_and_changes_the_others_jobs_on_consul() {
-    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
-    for programs in [[released.as_str(), LEASEHOLD], [LEASEHOLD, released.as_str()]] {
-        share_jobs_on_consul(programs, |first, second, _| {
-            let [daily, slot, sync] = three_jobs();
-            let both = |job: &str| [first, second].map(|host| host.exits(0, job));
-            for (job, name) in [(&daily, "daily"), (&slot, "slot")] {
-                assert_eq!(both(job), ["ran", ""]);
-                second.exits(0, &format!("jobs clear {name}"));
-                assert_eq!(both(job), ["ran", ""]);
-            }
-            assert_eq!(both(&sync), ["ran", "ran"]);
-            for (pausing, resuming) in [(first, second), (second, first), (first, first)] {
-                pausing.exits(0, "jobs pause sync --for 12h");
-                assert_eq!(both(&sync), ["", ""]);
-                resuming.exits(0, "jobs resume sync");
-                assert_eq!(both(&sync), ["ran", "ran"]);
-            }
-            assert_eq!(both("jobs history --json sync").map(|runs| runs.lines().count()), [8, 8]);
-            first.exits(0, "jobs pause daily --for 12h");
-            assert_eq!(both("jobs --json").map(|jobs| jobs.lines().count()), [3, 3]);
-            second.exits(0, "jobs forget *");
-            assert_eq!(both("jobs --json"), ["", ""]);
-        });
-    }
-}
-
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn neither_version_keeps_what_the_other_has_lost_with_an_agent() {
-    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
-    share_jobs_on_consul([LEASEHOLD, &released], |leaving, old, leave| {
-        let (new, [daily, slot, sync]) = (Host { program: LEASEHOLD, env: old.env }, three_jobs());
-        assert_eq!([&daily, &slot, &sync].map(|job| leaving.exits(0, job)), ["ran"; 3]);
-        leaving.exits(0, "jobs pause sync --for 12h");
-        leave();
-        // Otherwise the release could not end what today's command still honours.
-        assert_eq!([old, &new].map(|host| host.exits(0, "jobs --json")), [""; 2]);
-        assert_eq!([&daily, &slot, &sync].map(|job| new.exits(0, job)), ["ran"; 3]);
-    });
-}
-
-/// For each note under the prefix: its key, its flags, the end of the head of its value, and its session's terms.
-fn forms_of_notes(agent: &ConsulAgent, prefix: &str) -> Vec<String> {
-    let read = |path: &str| parse_json(agent.ask("GET", &format!("/v1/{path}"), "").as_bytes());
-    let keys = read(&format!("kv/{prefix}/?recurse"));
-    let notes = keys.as_array().unwrap().iter().filter(|it| it["Key"].as_str().unwrap().contains(":note:"));
-    let form = |entry: &serde_json::Value| {
-        let key = entry["Key"].as_str().unwrap();
-        let value = agent.ask("GET", &format!("/v1/kv/{key}?raw"), "");
-        let token = value.split(':').nth(3).unwrap();
-        let session = &read(&format!("session/info/{}", entry["Session"].as_str().unwrap()))[0];
-        let terms = ["Name", "Behavior", "LockDelay", "TTL"].map(|field| session[field].to_string());
-        format!("{} {} {token} {terms:?}", key.strip_prefix(prefix).unwrap(), entry["Flags"])
-    };
-    notes.map(form).collect()
-}
-
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn both_versions_write_one_form_of_notes_on_consul() {
-    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
-    let (agent, [daily, ..]) = (ConsulAgent::start(), three_jobs());
-    let [old, new] = [("old", released.as_str()), ("new", LEASEHOLD)].map(|(prefix, program)| {
-        let host = Host { program, env: &TestEnv::with_store(format!("{}/{prefix}", agent.url())) };
-        host.exits(0, &daily);
-        host.exits(0, "jobs pause daily --for 12h");
-        forms_of_notes(&agent, prefix)
-    });
-    assert_eq!(new.len(), 5, "{new:#?}");
-    assert_eq!(old, new);
-}
-
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn durable_jobs_honours_the_last_release_and_can_be_rolled_back() {
-    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
-    let (agent, jobs) = (ConsulAgent::start(), three_jobs());
-    let (plain, with_option) = (TestEnv::with_store(agent.url()), durable(&agent.url()));
-    let (old, new) = (Host { program: &released, env: &plain }, Host { program: LEASEHOLD, env: &plain });
-    let upgraded = Host { program: LEASEHOLD, env: &with_option };
-    let all = |host: &Host<'_>| jobs.each_ref().map(|job| host.exits(0, job));
-    assert_eq!(all(&old), ["ran"; 3]);
-    old.exits(0, "jobs pause sync --for 12h");
-    assert_eq!(all(&upgraded), [""; 3]);
-
-    // The last release has the option too.
-    assert_eq!(all(&Host { program: &released, env: &with_option }), [""; 3]);
-
-    // A pause also reaches the hosts that no longer have the option.
-    upgraded.exits(0, "jobs pause sync --for 30days");
-    new.exits(0, "jobs pause sync --for 24h");
-    assert_eq!(all(&old), [""; 3]);
-    upgraded.exits(0, "jobs pause sync --for 30days");
-    old.exits(0, "jobs pause sync --for 1h");
-    old.exits(0, "jobs resume sync");
-    assert_eq!([&old, &upgraded].map(|host| host.exits(0, &jobs[2])), ["ran"; 2]);
 }
 
 #[test]
