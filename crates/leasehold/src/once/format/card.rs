@@ -170,7 +170,7 @@ impl Card {
     /// Fails if `ours` names no zone, and this host's has other ticks than the job's.
     pub(crate) fn check_zone(&self, ours: &Schedule, now: SystemTime) -> Result<()> {
         let Some(stored) = &self.schedule else { return Ok(()) };
-        stored.check_zone(ours, self.counts_for().unwrap_or(now), now)
+        stored.check_zone(ours, now)
     }
 
     /// A warning if the job has another cron line, or a zone with other ticks.

@@ -14,17 +14,17 @@ const WEEK: SignedDuration = SignedDuration::from_hours(7 * 24);
 const HALF_A_YEAR: SignedDuration = SignedDuration::from_hours(182 * 24);
 
 impl StoredSchedule {
-    /// Fails if `ours` names no zone, and would have other ticks in the stored one. That was stored after `since`.
-    pub(crate) fn check_zone(&self, ours: &Schedule, since: SystemTime, now: SystemTime) -> Result<()> {
+    /// Fails if `ours` names no zone, and would have other ticks in the stored one.
+    pub(crate) fn check_zone(&self, ours: &Schedule, now: SystemTime) -> Result<()> {
         let (true, Some(cron), Some(own)) = (ours.is_zone_assumed, &ours.cron, &ours.zone) else {
             return Ok(());
         };
-        let (Ok(theirs), Ok(since), Ok(now)) = (self.restore(), since.try_into(), now.try_into()) else {
+        let (Ok(theirs), Ok(now)) = (self.restore(), now.try_into()) else {
             return Ok(());
         };
         let Some(stored) = &theirs.zone else { return Ok(()) };
-        // A zone without a name is stored as its offset, which daylight saving may have changed since.
-        let is_own = stored.iana_name().is_none() && has_had_offset(own, stored, since, now);
+        // A zone without a name is stored as its offset. Other hosts' runs keep that after daylight saving has changed.
+        let is_own = stored.iana_name().is_none() && has_had_offset(own, stored, now);
         if is_own || stored == own || have_same_ticks(cron, [own, stored], now) {
             return Ok(());
         }
@@ -43,7 +43,9 @@ fn describe(zone: &TimeZone, now: Timestamp) -> String {
     super::zone::true_name(zone).map_or_else(|| format!("UTC{}", zone.to_offset(now)), Into::into)
 }
 
-fn has_had_offset(zone: &TimeZone, fixed: &TimeZone, since: Timestamp, now: Timestamp) -> bool {
+/// Within the last year.
+fn has_had_offset(zone: &TimeZone, fixed: &TimeZone, now: Timestamp) -> bool {
+    let since = now.saturating_sub(HALF_A_YEAR * 2).unwrap_or(now);
     let changes = zone.following(since).map(|change| change.timestamp()).take_while(|at| *at <= now);
     changes.chain([since, now]).any(|moment| zone.to_offset(moment) == fixed.to_offset(moment))
 }
@@ -95,7 +97,7 @@ mod tests {
             ("0 3 * * *", "Europe/Paris", "Europe/Berlin", false),
         ] {
             let stored = on_host(line, stored).stored(at(WINTER)).unwrap();
-            let check = |ours: &Schedule| stored.check_zone(ours, at(WINTER), at(WINTER));
+            let check = |ours: &Schedule| stored.check_zone(ours, at(WINTER));
             assert_eq!(check(&on_host(line, host)).is_err(), is_refused, "{line} {stored:?} {host}");
             assert!(check(&on_host(line, host).time_zone(host).unwrap()).is_ok());
         }
@@ -105,8 +107,9 @@ mod tests {
     fn zone_without_a_name_is_recognised_after_daylight_saving_has_changed() {
         let berlin = on_host("0 3 * * *", "Europe/Berlin");
         let stored = StoredSchedule { zone: None, ..berlin.stored(at(WINTER)).unwrap() };
-        assert!(stored.check_zone(&berlin, at(WINTER), at(SUMMER)).is_ok());
-        let error = stored.check_zone(&berlin, at(SUMMER), at(SUMMER)).unwrap_err().to_string();
-        assert!(error.contains("UTC+01") && error.contains("Europe/Berlin"), "{error}");
+        assert!(stored.check_zone(&berlin, at(SUMMER)).is_ok());
+        let error =
+            stored.check_zone(&on_host("0 3 * * *", "Asia/Tokyo"), at(SUMMER)).unwrap_err().to_string();
+        assert!(error.contains("UTC+01") && error.contains("Asia/Tokyo"), "{error}");
     }
 }
