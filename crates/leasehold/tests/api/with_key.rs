@@ -175,6 +175,18 @@ async fn key_that_a_wrapper_fails_to_release_expires() {
 }
 
 #[tokio::test]
+async fn failed_release_does_not_hide_a_known_loss() {
+    let world = World::new();
+    let keys = Arc::new(KeyedLocks::new(&world.locks()));
+    let work = with_key(&keys, "a", async |_| {
+        world.lose("a");
+        world.advance(secs(25)).await;
+        world.unavailable(true);
+    });
+    assert_eq!(work.await.unwrap_err().kind(), ErrorKind::Lost);
+}
+
+#[tokio::test]
 async fn failed_release_keeps_the_result_of_the_work() {
     let world = World::new();
     let keys = Arc::new(KeyedLocks::new(&world.locks()));
