@@ -111,7 +111,7 @@ fn environment_does_not_weaken_a_url_that_names_an_authority() {
 /// Makes revocation lists of the server's CA in the working directory, and another CA.
 const LISTS: &str = r#"
     printf '[ca]\ndefault_ca=d\n[d]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=1\n' >v1.cnf
-    (cat v1.cnf; echo crlnumber=number) >v2.cnf; : >index; echo 01 >number
+    (cat v1.cnf; echo crlnumber=number) >v2.cnf; : >index; : >blank.crl; echo 01 >number
     ca() { openssl ca -cert "$CA" -keyfile "${CA%crt}key" "$@"; }
     ca -config v1.cnf -gencrl -out version-1.crl && ca -config v2.cnf -gencrl -out empty.crl &&
     ca -config v2.cnf -revoke "${CA%ca.crt}server.crt" && ca -config v2.cnf -gencrl -out revoked.crl &&
@@ -135,7 +135,10 @@ fn server_is_verified_as_psql_verifies_it() {
         ("right", "", "PGSSLMODE=verify-full PGSSLCRL=revoked.crl", 2, 125, "is revoked"),
         ("right", "", "PGSSLMODE=verify-ca PGSSLCRLDIR=hashed", 2, 125, "is revoked"),
         ("right", "", "PGSSLMODE=verify-ca PGSSLCRLDIR=missing", 2, 64, "openssl rehash"),
-        ("right", "", "PGSSLMODE=require PGSSLCRL=missing", 0, 0, "its file does not exist"),
+        ("right", "", "PGSSLMODE=require PGSSLCRL=missing", 0, 0, "missing or empty"),
+        ("right", "", "PGSSLMODE=require PGSSLCRL=/dev/null", 0, 0, "missing or empty"),
+        ("right", "blank", "PGSSLMODE=require", 0, 0, ""),
+        ("right", "version-1", "PGSSLMODE=require", 0, 0, "not checked for revocation"),
         ("right", "", "PGSSLMODE=require PGSSLCRL=version-1.crl", 0, 64, "version 2"),
         ("", "", "PGSSLMODE=require PGSSLCRL=revoked.crl", 0, 0, ""),
     ] {

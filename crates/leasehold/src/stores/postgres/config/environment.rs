@@ -72,7 +72,7 @@ pub(super) fn add_defaults(parameters: &mut Parameters, environment: Environment
 
 /// The directory of libpq's default certificates.
 pub(super) fn libpq_directory(environment: Environment<'_>) -> Option<PathBuf> {
-    if cfg!(windows) {
+    if std::env::consts::OS == "windows" {
         return Some(PathBuf::from(environment("APPDATA")?).join("postgresql"));
     }
     Some(std::env::home_dir()?.join(".postgresql"))
@@ -104,7 +104,9 @@ pub(super) fn warnings(
     ssl: &Ssl,
     environment: Environment<'_>,
 ) -> Vec<String> {
-    let mut warnings = Vec::new();
+    let unchecked =
+        "~/.postgresql/root.crl is unreadable or of version 1, so the server is not checked for revocation";
+    let mut warnings = Vec::from_iter(ssl.ignores_root_crl.then(|| unchecked.to_owned()));
     let mut warn = |variable: &str, matters: &dyn Fn(&str) -> bool, why: &str| {
         if environment(variable).is_some_and(|value| matters(&value.to_ascii_lowercase())) {
             warnings.push(format!("{variable} is set, but has no effect on the locks: {why}"));
@@ -133,7 +135,7 @@ pub(super) fn warnings(
     warn(
         "PGSSLCRL",
         &|_| is_crl_missing && hosts.iter().any(|host| host.socket().is_none()),
-        "its file does not exist",
+        "its file is missing or empty",
     );
     warn(
         "PGREQUIREPEER",

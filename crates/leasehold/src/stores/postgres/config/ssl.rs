@@ -1,5 +1,6 @@
 //! Translates `sslmode` and its relatives into the TLS options of all stores.
 
+use std::fs::Metadata;
 use std::path::{Path, PathBuf};
 
 use tokio_postgres::config::ChannelBinding;
@@ -30,6 +31,8 @@ pub(crate) struct Ssl {
     pub(crate) channel_binding: ChannelBinding,
     /// Whether revocation lists count, if there are any.
     pub(super) checks_revocation: bool,
+    /// Whether `~/.postgresql/root.crl` exists, and cannot be used.
+    pub(super) ignores_root_crl: bool,
     pub(super) options: tls::Options,
 }
 
@@ -59,14 +62,17 @@ impl Ssl {
         let checks_revocation = options.verify != Verify::Nothing
             && options.fingerprints.is_empty()
             && parameters.get("sslrootcert") != Some("system");
+        let mut ignores_root_crl = false;
         if checks_revocation {
             options.crl_directory = parameters.get("sslcrldir").map(PathBuf::from);
-            options.crl = match parameters.get("sslcrl") {
-                // libpq ignores a missing list.
-                Some(file) => Some(PathBuf::from(file)).filter(|file| file.exists()),
-                None if options.ca.is_some() && options.crl_directory.is_none() => default("root.crl"),
-                None => None,
-            };
+            let named = parameters.get("sslcrl").map(PathBuf::from);
+            let is_default = named.is_none() && options.ca.is_some() && options.crl_directory.is_none();
+            let list = if is_default { default("root.crl") } else { named };
+            // libpq ignores a list that is missing or empty. A pipe has no length.
+            let has_content = |it: Metadata| it.len() > 0 || !it.is_file();
+            options.crl = list.filter(|file| file != "/dev/null" && file.metadata().is_ok_and(has_content));
+            // Only a list that the user has named is refused.
+            ignores_root_crl = options.crl.take_if(|file| is_default && is_unusable_list(file)).is_some();
         }
         let needs_tls = is_direct
             || channel_binding == ChannelBinding::Require
@@ -83,7 +89,7 @@ impl Ssl {
                 Encryption::Required
             }
         };
-        Ok(Self { encryption, is_direct, channel_binding, checks_revocation, options })
+        Ok(Self { encryption, is_direct, channel_binding, checks_revocation, ignores_root_crl, options })
     }
 
     /// Returns `None` if TLS is off, or optional and not built in.
@@ -100,6 +106,11 @@ impl Ssl {
             client => client.map(Some),
         }
     }
+}
+
+fn is_unusable_list(file: &Path) -> bool {
+    let works = |crl| tls::Client::new(&tls::Options { crl, ..tls::Options::default() }, &[]).is_ok();
+    !works(Some(file.into())) && works(None)
 }
 
 /// `ssl` is a boolean for JDBC, Ecto and Node, and a mode for asyncpg. `requiressl` is libpq's former spelling.
