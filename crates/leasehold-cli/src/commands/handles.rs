@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use clap::Args;
-use leasehold::admin::Handle;
+use leasehold::admin::{DEFAULT_TTL, Handle};
 use leasehold::store::{Name, Renewal};
 use leasehold::{Connector, Error, ErrorKind, Locks, Result, clock};
 use serde_json::json;
@@ -129,7 +129,10 @@ async fn original_ttl(locks: &Locks, handle: &Handle) -> Result<Option<Duration>
         Some(_) => {}
         // A view can miss a holder, as on a quorum with nodes down. Only a renewal can tell that it is lost.
         None => {
-            if locks.renew(handle, locks.guarantees().least_ttl).await? == Renewal::Lost {
+            // The request's timeout follows its TTL.
+            let store = locks.guarantees();
+            let ttl = DEFAULT_TTL.min(store.most_ttl).max(store.least_ttl);
+            if locks.renew(handle, ttl).await? == Renewal::Lost {
                 return Ok(None);
             }
         }
