@@ -15,6 +15,7 @@ mod consul_orphans;
 mod consul_overload;
 mod consul_restores;
 mod default_grace;
+mod defaults;
 mod distance;
 mod etcd;
 mod etcd_crowds;
