@@ -116,6 +116,8 @@ pub(super) fn leftovers(server: &RedisServer) -> Vec<String> {
     let may_stay = |key: &str| {
         key.ends_with(":clock")
             || key == leasehold_chaos::default_grace::RECORD
+            // A cluster's record gets its TTL only when a client has removed the period's times.
+            || key.ends_with(":restart") && server.cli(&["-c", "GET", key]).contains(' ')
             || [":fence:", ":gone:", ":index:", ":restart"].iter().any(|kind| key.contains(kind))
                 && server.cli(&["PTTL", key]) != "-1"
     };
