@@ -64,7 +64,7 @@ fn on_redis(name: &str) {
 }
 
 fn on_rented_redis(name: &str) {
-    let site = Site::start(Kind::Rented);
+    let site = Site::without_eviction(Kind::Rented);
     pytest(name, &[("REDIS", site.url())]);
 }
 
@@ -187,7 +187,7 @@ fn unfinished() {
 }
 
 fn drill(kind: Kind) {
-    let site = Site::start(kind);
+    let site = Site::without_eviction(kind);
     pytest("drill", &[("STORE", site.url())]);
 }
 
@@ -223,7 +223,7 @@ on_every_store! {
 }
 
 fn stores(kind: Kind) {
-    let site = Site::start(kind);
+    let site = Site::without_eviction(kind);
     let urls = if kind == Kind::Sqlite { "memory: sqlite:locks.db".into() } else { site.url() };
     pytest("stores", &[("STORES", urls)]);
 }

@@ -31,7 +31,8 @@ def url(request, redis_url, tmp_path):
 
 def scheduled(page):
     """The code of a page, and the call that the guide leaves to a scheduler."""
-    return blocks(page) + ("\nevery_hour()\n" if page == "guides/python.md" else "")
+    code = blocks(page)
+    return code.replace("\nlocks.close()", "\nevery_hour()\nlocks.close()") if "every_hour" in code else code
 
 
 def run_page(page, url):
@@ -119,7 +120,7 @@ def test_only_a_name_for_each_tenant_runs_daily_and_shows_a_failure(
     for pause in (3600, 24 * 3600 - 60):
         lock_world.advance(pause)
         for tenant in ("south", "north", "north"):
-            with suppress(LookupError):
+            with suppress(LookupError, pyleasehold.AlreadyRan):
                 send_digest(tenant)
     assert sent == ["north"] * digests
     assert [job.name for job in locks.jobs().jobs if job.is_trouble] == alerts

@@ -272,7 +272,7 @@ def test_templated_job_is_cleared_through_format(locks, name, suffix, slot):
 
 def test_dropped_hold_warns_at_its_line(locks, name):
     with pytest.warns(RuntimeWarning, match="if held := ") as seen:
-        bool(locks.mutex(name).try_acquire())
+        locks.mutex(name).try_acquire()
     assert seen[0].filename == __file__
 
 

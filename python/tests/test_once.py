@@ -56,7 +56,8 @@ def test_slot_is_a_template_for_coroutines_too(locks, name):
 def test_failure_counts_unless_it_is_retried(locks, name):
     with pytest.raises(ZeroDivisionError):
         locks.once(name, **DAILY)(lambda: 1 / 0)()
-    assert locks.once(name, **DAILY)(lambda: "ran")() is None
+    with pytest.raises(AlreadyRan, match="and failed"):
+        locks.once(name, **DAILY)(lambda: "ran")()
     retrying = locks.once(name, **DAILY, retry_failed=True)(lambda: "ran")
     assert (retrying(), retrying()) == ("ran", None)
 
@@ -139,7 +140,7 @@ def test_skip_after_a_failure_raises_or_warns(locks, name, caplog):
 
 def test_job_that_reaches_max_hold_is_not_repeated_beside_itself(locks, name):
     with pytest.raises(LockLost), locks.once(name, **DAILY, max_hold=1):
-        assert locks.once(name, **DAILY, wait=TIMEOUT)(lambda: "ran")() is None
+        assert locks.once(name, **DAILY, wait=TIMEOUT, raise_failed=False)(lambda: "ran")() is None
     assert [(run.state, run.code) for run in locks.history(name).runs] == [("failed", 122)]
 
 

@@ -401,25 +401,6 @@ impl ConsulAgent {
         reply.body
     }
 
-    /// Creates an ACL token with rules such as `key_prefix "app/" { policy = "write" }`.
-    #[track_caller]
-    ///
-    /// Like an operator, this also registers the node of the durable sessions, which few tokens may do.
-    pub fn token(&self, name: &str, rules: &str) -> String {
-        let node = r#"{"Node": "leasehold-sessions", "SkipNodeUpdate": true}"#;
-        self.ask("PUT", "/v1/catalog/register", node);
-        self.bare_token(name, rules)
-    }
-
-    /// Like [`token`](Self::token), but registers no node.
-    pub fn bare_token(&self, name: &str, rules: &str) -> String {
-        let rules = rules.replace('"', "\\\"");
-        self.ask("PUT", "/v1/acl/policy", &format!("{{\"Name\": \"{name}\", \"Rules\": \"{rules}\"}}"));
-        let token =
-            self.ask("PUT", "/v1/acl/token", &format!("{{\"Policies\": [{{\"Name\": \"{name}\"}}]}}"));
-        text_field(&token, "SecretID").unwrap_or_else(|| panic!("no token in {token}"))
-    }
-
     /// The session that holds a key, if any.
     pub fn session_of(&self, key: &str) -> Option<String> {
         text_field(&self.call("GET", &format!("/v1/kv/{key}"), "").body, "Session")
@@ -599,7 +580,7 @@ impl ConsulCluster {
 }
 
 /// Extracts a string field from JSON.
-fn text_field(json: &str, field: &str) -> Option<String> {
+pub(super) fn text_field(json: &str, field: &str) -> Option<String> {
     let (_, rest) = json.split_once(&format!("\"{field}\":"))?;
     let (text, _) = rest.trim_start().strip_prefix('"')?.split_once('"')?;
     Some(text.to_owned())

@@ -1,5 +1,6 @@
 //! Real Consul agents, and the real `consul lock`.
 
+mod access;
 mod agent;
 mod datacenters;
 mod lock;

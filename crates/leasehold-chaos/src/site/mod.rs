@@ -84,6 +84,15 @@ impl Site {
         }
     }
 
+    /// Like [`start`](Self::start), but a rented server evicts nothing. Otherwise it refuses slots and `acquire`.
+    #[must_use]
+    pub fn without_eviction(kind: Kind) -> Self {
+        match kind {
+            Kind::Rented => Self::with_redis_arguments(kind, &["--maxmemory-policy", "noeviction"]),
+            _ => Self::start(kind),
+        }
+    }
+
     /// Starts a store that keeps its data when its servers are killed.
     #[must_use]
     pub fn durable(kind: Kind) -> Self {

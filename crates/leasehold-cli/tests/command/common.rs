@@ -221,11 +221,7 @@ impl TestEnv {
 
 /// Runs a scenario on a new store.
 pub(crate) fn with_env(kind: Kind, scenario: fn(&TestEnv)) {
-    let site = match kind {
-        // Otherwise it refuses slots and `acquire`.
-        Kind::Rented => Site::with_redis_arguments(kind, &["--maxmemory-policy", "noeviction"]),
-        _ => Site::start(kind),
-    };
+    let site = Site::without_eviction(kind);
     scenario(&match kind {
         Kind::Sqlite => TestEnv::new(),
         Kind::Postgres => TestEnv::with_store(site.patient_url()),

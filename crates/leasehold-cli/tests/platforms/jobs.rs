@@ -104,7 +104,7 @@ fn grandchild_that_a_forwarded_signal_orphans_is_stopped() {
 #[test]
 fn orphaned_grandchild_is_stopped_before_the_release() {
     let machine = Machine::native();
-    machine.start(&SHORT_LEASE, "deserter").exits(0);
+    machine.start(&SHORT_LEASE, "deserter").exits(if cfg!(windows) { 0 } else { 121 });
     assert!(!is_alive(&machine.path(""), "child"));
 }
 

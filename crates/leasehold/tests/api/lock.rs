@@ -261,12 +261,12 @@ async fn dropping_any_future_at_any_await_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn cancelled_leak_releases_the_lock() {
+async fn cancelled_hand_over_releases_the_lock() {
     let (store, locks) = Gated::open();
     let guard = locks.mutex("a").lock().await.unwrap();
     // Cancel while the final renewal is in flight.
     store.block_renewals().await;
-    drop(started(guard.leak()));
+    drop(started(guard.hand_over()));
     until_free(&store.memory, "a").await;
 }
 

@@ -241,7 +241,7 @@ fn default_lock_delay_protects_the_holder_when_its_agent_leaves() {
     let ledger = Ledger::default();
     // The lock-delay defaults to the TTL.
     let proxy = Proxy::start_http(cluster.agents[mine].port());
-    let locks = connect(&format!("consul://127.0.0.1:{}?timeout=3s", proxy.port()));
+    let locks = connect(&format!("consul://127.0.0.1:{}?timeout=3s&durable_sessions=no", proxy.port()));
     // Longer than leaving and Consul's own default lock-delay of 15 s together.
     let guard = ledger.lock(&locks.mutex("a").ttl(ms(28_000)));
     let waiter = Waiter::start(&connect(&cluster.agents[leader].url()).mutex("a").ttl(ms(60_000)));

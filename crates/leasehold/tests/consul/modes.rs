@@ -77,6 +77,7 @@ fn consul_lock_enters(agent: &ConsulAgent, limit: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn members_take_one_request_unless_another_process_changed_the_document() {
     let agent = ConsulAgent::start();
+    agent.register_session_node();
     let proxy = Proxy::start_http(agent.port());
     let (store, other) = (store_at(proxy.port()).await, store_at(agent.port()).await);
     for (mode, sessions) in [(Shared, 1), (permits(1, 5), 2)] {
@@ -106,6 +107,7 @@ async fn members_take_one_request_unless_another_process_changed_the_document() 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousand_readers_of_two_processes_do_not_conflict_and_renew_in_batches() {
     let agent = ConsulAgent::start();
+    agent.register_session_node();
     let proxy = Proxy::start_http(agent.port());
     let stores = [store_for_load(proxy.port()).await, store_for_load(proxy.port()).await];
     let claims: Vec<_> = (0..1_000).map(|_| claim(Shared)).collect();

@@ -28,6 +28,7 @@ fn claim(name: &str, ttl: Duration) -> Claim {
 
 async fn setup() -> (ConsulAgent, Proxy, Arc<ConsulStore>) {
     let agent = ConsulAgent::builder().session_ttl_min(Duration::from_secs(1)).start();
+    agent.register_session_node();
     let proxy = Proxy::start_http(agent.port());
     let store = store_at(proxy.port()).await;
     (agent, proxy, store)

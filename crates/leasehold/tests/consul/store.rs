@@ -32,6 +32,7 @@ fn claim(name: impl AsRef<[u8]>) -> Claim {
 
 /// A store without lock-delay that connects through a proxy.
 async fn proxied(agent: &ConsulAgent) -> (Proxy, Arc<ConsulStore>) {
+    agent.register_session_node();
     let proxy = Proxy::start_http(agent.port());
     let store = store_at(proxy.port()).await;
     proxy.forget();

@@ -42,6 +42,6 @@ fn process_that_survives_sigkill_is_named() {
     let end = std::fs::File::create(calendar.env.path("end")).unwrap();
     runner.awaits(&format!("[a] leasehold: warning: SIGKILL has not ended \"cat\" (pid {cat})"));
     drop(end);
-    runner.awaits("a has succeeded");
+    runner.awaits("a has failed (exit 121)");
     runner.stop();
 }

@@ -222,7 +222,7 @@ fn configuration_of_the_manual_is_valid() {
     fs::write(env.path("config"), page.split("```yaml").nth(1).unwrap().split("```").next().unwrap())
         .unwrap();
     let report = run_promtool(promtool(&["check", "config", env.path("config").to_str().unwrap()]), "");
-    assert!(report.contains("10 rules found"), "{report}");
+    assert!(report.contains("9 rules found"), "{report}");
 }
 
 #[test]

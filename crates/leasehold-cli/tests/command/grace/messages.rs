@@ -98,7 +98,7 @@ fn commands_wait_out_a_grace_and_then_try() {
         (0, "run -n --record j -- echo ran"),
         (0, "run -n --permits 2 --numbered e -- echo ran"),
         (0, "run -w 1ms f g -- echo ran"),
-        (0, "acquire -n h"),
+        (0, "acquire --ttl 30s -n h"),
         (0, "break stuck --expect-owner b --reason a --delay 0"),
         (124, "run -n held -- echo ran"),
         (124, "run -w 1s held -- echo ran"),
@@ -324,7 +324,7 @@ fn waiter_and_doctor_name_a_missing_replica() {
 #[ignore = "needs redis"]
 fn unfit_leases_options_and_servers_are_named() {
     let (server, env) = serving(DEFAULT_TTL);
-    for script in ["$L run --ttl 31s x -- echo ran", r#"$L renew --ttl 31s "$($L acquire y)""#] {
+    for script in ["$L run --ttl 31s x -- echo ran", r#"$L renew --ttl 31s "$($L acquire --ttl 30s y)""#] {
         assert_has(&env.expect(script, 64, ""), "a TTL of 31s is longer than the store's grace=30s");
     }
     server.cli(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all", "-info"]);

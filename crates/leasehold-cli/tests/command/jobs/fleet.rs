@@ -155,7 +155,7 @@ fn latest_record_and_pause_survive_eviction_but_not_their_deadline() {
     server.command(&["CONFIG", "SET", "maxmemory", "1"]);
     eventually("every key with a TTL is evicted", || server.cli(&["INFO", "keyspace"]).contains("expires=0"));
     server.command(&["CONFIG", "SET", "maxmemory", "64mb"]);
-    env.expect(&jobs, 0, "");
+    env.expect(&jobs, 125, "");
     assert_eq!(states(&env, 0, &[]), "c:paused a:ok b:ok");
     assert!(text(&env.run(["jobs"]).stderr).contains("may be incomplete"));
     server.set_clock_offset(3 * 86_400_000_000);
@@ -170,11 +170,10 @@ fn latest_record_and_pause_survive_eviction_but_not_their_deadline() {
 
 #[test]
 #[ignore = "needs consul"]
-fn consul_refuses_a_line_with_a_weekend() {
+fn consul_runs_a_line_with_a_weekend_once() {
     let agent = ConsulAgent::start();
-    let errors =
-        TestEnv::with_store(agent.url()).expect("$L run --cron '0 23 * * 1-5' x -- echo ran", 64, "");
-    assert!(errors.contains("at most 1day, but a period lasts 3days"), "{errors}");
+    let run = format!("TZ=UTC $L run -q --may-be-late --cron '{}' x -- echo ran", quiet_line("1-5"));
+    TestEnv::with_store(agent.url()).expect(&format!("{run} && {run}"), 0, "ran\n");
 }
 
 #[test]
@@ -195,7 +194,8 @@ fn line_is_checked_explained_and_compared_with_the_last_run() {
         0,
         "5\n",
     );
-    let run = |zone: &str| env.expect(&format!("TZ={zone} $L run -q --cron @yearly x -- true"), 0, "");
+    let run =
+        |zone: &str| env.expect(&format!("$L run -q --cron @yearly --time-zone {zone} x -- true"), 0, "");
     assert_eq!(run("UTC") + &run("Etc/UTC"), "");
     assert!(run("Asia/Tokyo").contains("had @yearly (UTC)"));
 }

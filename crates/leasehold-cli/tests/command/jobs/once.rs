@@ -441,21 +441,6 @@ fn record_expires_with_its_period(env: &TestEnv) {
 }
 
 #[test]
-#[ignore = "needs consul"]
-fn period_longer_than_the_store_keeps_records_is_rejected() {
-    let agent = leasehold_chaos::consul::ConsulAgent::start();
-    let env = TestEnv::with_store(agent.url());
-    let run = |per: &str| env.run(["run", "--once-per", per, "x", "-c", COUNT]);
-    let refused = run("25h");
-    assert_eq!(refused.status.code(), Some(64), "{refused:?}");
-    assert!(text(&refused.stderr).contains("keeps records for at most 1day"), "{refused:?}");
-    assert_eq!(runs(&env), 0);
-    env.exits(0, ["run", "--once-per", "24h", "--slot", "k", "x", "-c", COUNT]);
-    let again = env.run(["run", "--once-per", "24h", "--slot", "k", "x", "-c", COUNT]);
-    assert!(was_skipped(&again) && runs(&env) == 1, "{again:?}");
-}
-
-#[test]
 fn invalid_slots_and_periods_are_rejected() {
     let env = TestEnv::new();
     let long = "x".repeat(101);

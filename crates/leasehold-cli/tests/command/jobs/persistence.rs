@@ -8,6 +8,7 @@ use crate::stores::servers::{assert_has, finding};
 
 /// What pausing a job prints on standard error.
 fn pause(env: &TestEnv) -> String {
+    env.run(["jobs", "resume", "purge"]);
     env.exits(0, ["run", "--record", "purge", "--", "true"]);
     text(&env.exits(0, ["jobs", "pause", "purge", "--for", "1h"]).stderr).to_owned()
 }

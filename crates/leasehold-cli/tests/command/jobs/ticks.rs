@@ -141,6 +141,8 @@ fn what_a_server_can_evict_is_refused_until_that_is_accepted() {
             }
         }
     }
+    env.exits(0, ["acquire", "--ttl", "1m", "--allow-eviction", "held"]);
+    env.exits(124, ["run", "-n", "held", "--", "true"]);
 }
 
 #[test]

@@ -174,7 +174,8 @@ fn default_delay_lasts_until_the_holder_must_have_stopped() {
 on_every_store!(default_delay_covers_a_long_lease; via with_env; gate redis consul);
 
 fn default_delay_covers_a_long_lease(env: &TestEnv) {
-    for (name, mode) in [("alone", "-x"), ("reader", "-s")] {
+    let modes = if env.url().starts_with("quorum:") { 1 } else { 2 };
+    for (name, mode) in [("alone", "-x"), ("reader", "-s")].into_iter().take(modes) {
         let taken = env.exits(0, ["acquire", name, mode, "--ttl", "1m", "--owner", "ci"]);
         env.exits(0, ["renew", "--ttl", "30m", text(&taken.stdout)]);
         let breaker = env.launch(["break", name, "--expect-owner", "ci", "--reason", "why", "--json"]);
@@ -222,5 +223,5 @@ fn break_rejects_invalid_arguments() {
         env.exits(64, invalid);
     }
     let env = TestEnv::new();
-    env.exits(64, ["break", "x", "--expect-token", "1", "--reason", &long]);
+    env.exits(64, ["break", "x", "--expect-token", "1", "--delay", "0", "--reason", &long]);
 }

@@ -47,7 +47,7 @@ fn local_store_can_be_forbidden() {
     assert!(errors.contains("no store is set") && errors.contains("config:1"), "{errors}");
     assert!(!env.path(".local").exists());
     env.expect(&format!("{cron} --store {} run x -- echo ran", server.url()), 0, "ran\n");
-    env.expect(&format!("{cron} run --local-store allow x -- echo ran"), 0, "ran\n");
+    env.expect(&format!("{cron} --store sqlite: run --local-store allow x -- echo ran"), 0, "ran\n");
     env.expect("LEASEHOLD_LOCAL_STORE=deny $L acquire --ttl=30s x", 64, "");
     assert!(text(&env.run(["--local-store", "deny", "ls"]).stderr).contains("forbids sqlite:/"));
     let ring = format!("ring:?node={}&node=memory:", server.url());

@@ -14,7 +14,9 @@ fn full_queue_is_busy() {
         let (command, rest) = line.split_once(' ').unwrap();
         env.exits(code, [command, "--max-queue", "1", "-w", "60s"].into_iter().chain(rest.split(' ')))
     };
-    for line in ["run x -- false", "run --shared x -- false", "run a x -- false", "hold x", "acquire x"] {
+    for line in
+        ["run x -- false", "run --shared x -- false", "run a x -- false", "hold x", "acquire --ttl 1m x"]
+    {
         let output = refused(124, line);
         assert!(text(&output.stderr).contains("its queue is full"), "{output:?}");
     }

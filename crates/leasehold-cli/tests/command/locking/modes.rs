@@ -136,7 +136,7 @@ fn ask_reaches_every_holder(env: &TestEnv) {
 }
 
 fn every_mode_works(kind: Kind) {
-    let site = Site::start(kind);
+    let site = Site::without_eviction(kind);
     let env = &TestEnv::with_store(site.url_with("timeout=30s"));
     limit_is_reached_and_not_exceeded(env);
     writer_follows_all_readers(env);
@@ -165,7 +165,9 @@ fn writer_on_a_changing_ring_is_not_listed_as_a_reader() {
 fn quorum_rejects_readers_and_permits() {
     let site = Site::start(Kind::Quorum);
     let env = TestEnv::with_store(site.url());
-    for command in ["run --shared x -- echo ran", "hold --permits 2 x", "acquire -w forever --shared x"] {
+    for command in
+        ["run --shared x -- echo ran", "hold --permits 2 x", "acquire --ttl 1m -w forever --shared x"]
+    {
         assert_shows(&env.expect(&format!("$L {command}"), 125, ""), &["exclusive", "quorum"]);
     }
     assert!(env.is_free());

@@ -364,12 +364,14 @@ fn documented_spans_and_events_match_the_library() {
         messages.insert(message.to_owned());
     }
     assert!(messages.len() >= 12, "{messages:?}");
+    let held = fs::read_to_string(root().join("python/pyleasehold/_held.py")).unwrap();
     let tables = page
         .lines()
         .filter(|line| ["| info |", "| debug |", "| warn |"].iter().any(|level| line.contains(level)));
     for row in tables {
         let name = row.split('`').nth(1).unwrap();
-        assert!(messages.contains(name), "{name} is documented but never emitted");
+        // Some of Python's messages are logged by its own code.
+        assert!(messages.contains(name) || held.contains(name), "{name} is documented but never emitted");
     }
 }
 

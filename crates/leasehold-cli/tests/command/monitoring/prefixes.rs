@@ -115,7 +115,7 @@ fn disabled_scan_is_named() {
 /// `remembers` is whether the store keeps the token of a holder that has left.
 fn wait_admits_that_it_may_have_missed_a_holder(kind: Kind) {
     const DOUBT: &str = "cannot tell whether";
-    let (site, remembers) = (Site::start(kind), !matches!(kind, Kind::Etcd | Kind::Consul));
+    let (site, remembers) = (Site::without_eviction(kind), !matches!(kind, Kind::Etcd | Kind::Consul));
     let env = &TestEnv::with_store(site.url());
     let acquire = |line: &str| parse_json(&env.exits(0, line.split(' ')).stdout);
     let wait = |name: &str, token: &serde_json::Value| format!("wait {name} --token-above {token} -w 0");

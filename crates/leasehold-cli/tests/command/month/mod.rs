@@ -132,7 +132,7 @@ fn nothing_runs_again(host: &Host) {
     host.run_daily("broken", 3, "");
     host.run_daily("--retry-failed runaway", 123, "");
     host.run(MIGRATION, 0, "");
-    assert_has(&host.run(PURGE, 0, ""), "an audit");
+    assert_has(&host.run(PURGE, 125, ""), "an audit");
 }
 
 fn repair(site: &impl Installation, host: &Host, reader: &TestEnv) {

@@ -77,7 +77,7 @@ fn hidden_leftover_gets_a_term_and_does_not_keep_the_lock() {
         $L run --ttl 4m --kill-after 2m x -c './hidden program left & until [ -s left.pid ]; do sleep 0.05; done' 2> log &
         is_hidden left; await left; kill -KILL $(< left.pid)
         wait $!; echo $?; terms left; grep -c \"stopped a process (pid $(< left.pid)), left\" log";
-    expect(HIDING, script, "0\nleft 1\n1\n");
+    expect(HIDING, script, "121\nleft 1\n1\n");
 }
 
 #[test]
@@ -144,5 +144,5 @@ fn leftover_gets_one_term_under_a_foreign_proc() {
         $L run --kill-after 5s x -c 'bash program child; echo next' &
         await child.pid; kill $!; wait $!; echo $?
         alive child; terms left child";
-    expect(FOREIGN, script, "0\n143\nleft 1\nchild 1\n");
+    expect(FOREIGN, script, "121\n143\nleft 1\nchild 1\n");
 }

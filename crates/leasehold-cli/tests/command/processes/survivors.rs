@@ -61,7 +61,12 @@ impl Job {
         assert!(warnings.len() == 1 && warnings[0].contains(&format!("\"cat\" (pid {})", self.cat)), "{log}");
         let after: Vec<_> = log.lines().skip_while(|&line| line != warnings[0]).skip(1).collect();
         assert!(after.len() == 1 && after[0].contains(last), "{log}");
-        assert!(!log.contains("stopped") && !log.contains("was killed"), "{log}");
+        assert!(
+            !log.contains("leasehold: stopped")
+                && !log.contains("was stopped")
+                && !log.contains("was killed"),
+            "{log}"
+        );
         warnings[0].to_owned()
     }
 }
@@ -80,7 +85,7 @@ fn survivors_of_max_time_are_named_once_and_keep_the_lock() {
 fn leftover_that_survives_is_named() {
     let job = Job::start(&["-k", "100ms"], "true");
     job.await_warning();
-    job.finish(0, "tried to stop \"cat\"");
+    job.finish(121, "tried to stop \"cat\"");
 }
 
 #[test]

@@ -145,7 +145,7 @@ fn every_command(env: &TestEnv) {
 on_every_store!(every_command_works; gate sqlite rented changing_ring postgres etcd consul);
 
 fn every_command_works(kind: Kind) {
-    let site = Site::start(kind);
+    let site = Site::without_eviction(kind);
     let env = TestEnv::with_store(site.url());
     every_command(&env);
     if let Site::Kubernetes(server) = &site {

@@ -14,7 +14,7 @@ fn only_inspection_and_json_show_the_value(url: String) {
         "run -n x -- true",
         "run -w 0.3 x -- true",
         "run -n --record x -- true",
-        "acquire -n x",
+        "acquire --ttl 1m -n x",
         "wait x --free -w 0.1",
         "break x --expect-token 1 --reason test",
         "ask x --why test",

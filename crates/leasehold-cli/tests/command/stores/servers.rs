@@ -163,7 +163,7 @@ fn consul_warns_of_a_ttl_above_the_lock_delay_and_of_a_server_agent() {
     assert_has(&env.expect("$L run --ttl 61s x -- echo ran", 0, "ran\n"), "exceeds the lock-delay");
     let renewed = env.shell("$L renew --ttl 2m $($L acquire --ttl 30s y | cut -f3)").output().unwrap();
     assert_has(&text(&renewed.stderr), "exceeds the lock-delay");
-    let role = finding(&env, 0, "agent");
+    let role = finding(&TestEnv::with_store(agent.url() + "?durable_sessions=no"), 0, "agent");
     assert_eq!(role["severity"], "warning");
     assert_has(&role["meaning"], "Autopilot");
     assert_has(&role["meaning"], "TTLs of at most the lock-delay");

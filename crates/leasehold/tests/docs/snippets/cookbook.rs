@@ -299,7 +299,7 @@ fn deadline_survives_in_a_handler() {
 
 #[test]
 fn key_survives_a_hang_up_in_a_handler() {
-    let uncovered = [Event::HangUpInQueue, Event::Shutdown, Event::ReleaseFails];
+    let uncovered = [Event::HangUpInQueue, Event::Shutdown];
     sweep::handler("lock:tenant:7:settings", &uncovered, async |locks, ledger| {
         change_by_key(locks, Settings(ledger), 7).await.is_ok()
     });

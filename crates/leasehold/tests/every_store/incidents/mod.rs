@@ -157,6 +157,9 @@ fn durable(kind: Kind) -> (Site, String) {
 }
 
 fn cache(kind: Kind) -> (Site, String) {
+    if kind == Kind::Rented {
+        return plain(kind);
+    }
     with_url(Site::with_redis_arguments(
         kind,
         &["--maxmemory", "100mb", "--maxmemory-policy", "volatile-ttl"],

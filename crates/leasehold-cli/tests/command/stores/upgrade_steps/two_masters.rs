@@ -126,7 +126,9 @@ fn is_doctor_content(env: &TestEnv) -> bool {
 }
 
 fn runs(env: &TestEnv, job: &str) -> bool {
-    text(&env.exits(0, job.split(' ')).stdout) == "ran\n"
+    let output = env.run(job.split(' '));
+    assert!(output.status.success() || text(&output.stderr).contains("was paused"), "{output:?}");
+    text(&output.stdout) == "ran\n"
 }
 
 /// A group with an application's keys, a finished job and a paused one. Its password has changed without being saved,
