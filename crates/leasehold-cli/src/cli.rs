@@ -95,11 +95,13 @@ Examples:
   leasehold --store redis://db run deploy -- make   one at a time, for all users and hosts
   leasehold run -n backup -- ./backup.sh            exit 124 if it is already running
   leasehold run --permits 4 resize -- ./resize.sh   a semaphore: at most four at a time
+  leasehold ls                                      who holds what
+  leasehold doctor                                  check the store
+
+With LEASEHOLD_STORE set:
   leasehold run --campaign worker -- ./worker       one leader, while the others stand by
   leasehold cron ./crontab                          on every host: each job runs on one of them
-  leasehold run --cron @daily report -- ./report    in a crontab: once a day across all hosts
-  leasehold ls                                      who holds what
-  leasehold doctor                                  check the store";
+  leasehold run --cron @daily report -- ./report    in a crontab: once a day across all hosts";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

@@ -82,7 +82,7 @@ Exit codes:
   64    invalid arguments
   123   the lock was lost
   124   the lock was not acquired in time (see -E)
-  125   Leasehold failed, or could not release: the lock then expires after its TTL
+  125   Leasehold failed, or could not release: the lock then expires after its TTL; or --record or --slot met a pause
 
 Examples:
   leasehold hold deploy --label 'freeze for the release'

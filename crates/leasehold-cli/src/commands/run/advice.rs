@@ -25,7 +25,12 @@ pub(super) fn for_leftovers(
     has_failed: bool,
 ) -> String {
     if was_told_to_stop {
-        return "; if a program needs more time to stop, raise --kill-after".into();
+        return match plan.args.kill_after {
+            Some(_) => "; if a program needs more time to stop, raise --kill-after".into(),
+            None => "; only programs that get the forwarded signal may take their time: use `timeout --foreground`, \
+                     avoid setsid and `--signal-to command`, or add --wait-for-children"
+                .into(),
+        };
     }
     if plan.args.leave_running || plan.args.wait_for_children || plan.args.kill_leftovers {
         return String::new();

@@ -18,6 +18,8 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 pub const MAX_LOCK_DELAY: Duration = Duration::from_secs(60);
 /// The environment variable that supplies the ACL token if the URL has none.
 pub const TOKEN_VARIABLE: &str = "LEASEHOLD_CONSUL_TOKEN";
+/// The catalog node of durable sessions. It has no agent, so it never leaves the cluster.
+pub(crate) const SESSION_NODE: &str = "leasehold-sessions";
 
 const FORM: UrlSyntax = UrlSyntax {
     example: "consul://[:token@]host[:port][/prefix][?dc=..&timeout=5s], and for TLS \
