@@ -293,6 +293,8 @@ fn stand_in_runs_every_script_like_a_real_server() {
         "renew",
         "reserve",
         "revoke",
+        // The one that asks whether the user may load scripts.
+        "script",
         "withdraw",
     ];
     assert_eq!(names, BTreeSet::from(all));
