@@ -61,12 +61,26 @@ def forward_logs() -> None:
     _green.relay()
 
 
+def _program() -> str:
+    """The script, the module of `python -m`, or else the interpreter. Never an argument."""
+    spec = getattr(sys.modules.get("__main__"), "__spec__", None)
+    if spec and spec.name != "__main__":
+        return str(spec.name).removesuffix(".__main__")
+    first = str(sys.argv[0]) if sys.argv else ""
+    if first == "-m" and len(sys.argv) <= len(sys.orig_argv):
+        # The module's package is still being imported.
+        module = sys.orig_argv[-len(sys.argv)]
+        return module.partition("m")[2] if module.startswith("-") else module
+    return (sys.executable or "python") if first in ("", "-", "-c") else first
+
+
 def prepare() -> None:
     """Runs before each request."""
     global _prepared_in
     if _prepared_in == os.getpid():
         return
     _prepared_in = os.getpid()
+    _native.name_program(_program().encode(errors="replace"))
     forward_logs()
     # A child of `multiprocessing` can skip `atexit`, and forgets its parent's finalizers.
     multiprocessing = loaded("multiprocessing")

@@ -40,7 +40,7 @@ mod _native {
     #[pymodule_export]
     use crate::options::{Options, Schedule, encode_names, seconds, show_name};
     #[pymodule_export]
-    use crate::process::{after_fork, before_fork};
+    use crate::process::{after_fork, before_fork, name_program};
     #[pymodule_export]
     use crate::store::Store;
     #[pymodule_export]

@@ -84,3 +84,9 @@ pub(crate) fn before_fork(py: Python<'_>) {
 pub(crate) fn after_fork() {
     SUSPENDED.set(None);
 }
+
+/// Names the program in the records of this process's claims.
+#[pyfunction]
+pub(crate) fn name_program(path: &[u8]) {
+    leasehold::internal::name_program(&String::from_utf8_lossy(path));
+}

@@ -1,7 +1,9 @@
 """The blocking API, its arguments, and its errors."""
 
+import json
 import logging
 import math
+import os
 import pickle
 import socket
 import sys
@@ -145,7 +147,11 @@ def test_dropped_hold_that_was_tested_stays_held_within_its_limits(lock_world, c
         assert locks.mutex(name, **options).try_acquire()
     eventually(lambda: "stays held until this process exits" in caplog.text)
     lock_world.advance(90)
-    assert [bool(locks.mutex(name).holders()) for name in ("kept", "limited", "unrenewed")] == [True, True, False]
+    assert [bool(locks.mutex(name).holders()) for name in ("kept", "limited", "unrenewed")] == [
+        True,
+        True,
+        False,
+    ]
     lock_world.advance(600)
     assert [bool(locks.mutex(name).holders()) for name in ("kept", "limited")] == [True, False]
 
@@ -418,3 +424,26 @@ def test_threads_that_share_a_client_keep_a_counter_exact(redis_url: str, name: 
         print("exact")
     """
     assert printed(*program(redis_url if store == "redis" else "memory:", name, code)) == ["exact"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("app/bill.py", "bill.py"),
+        ("-m app.bill", "app.bill"),
+        ("-m app", "app"),
+        ("-Bmeager.main", "eager.main"),
+        ("-c __import__('app.bill')", os.path.basename(sys.executable)),
+    ],
+)
+def test_holder_is_shown_with_its_program(redis_url, name, tmp_path, monkeypatch, arguments, expected):
+    show = command(redis_url, "show", "--json", name)
+    code = f"import pyleasehold, subprocess\nwith pyleasehold.connect({redis_url!r}).mutex({name!r}): subprocess.run({show!r})"
+    files = {"app/bill.py": code, "app/__main__.py": code, "eager/__init__.py": code, "eager/main.py": ""}
+    for path, text in files.items():
+        (tmp_path / path).parent.mkdir(exist_ok=True)
+        (tmp_path / path).write_text(text)
+    monkeypatch.setenv("PYTHONPATH", os.path.dirname(pyleasehold.__path__[0]))
+    monkeypatch.chdir(tmp_path)
+    [shown] = printed(sys.executable, *arguments.split(), "--password=secret")
+    assert json.loads(shown)["holder"]["command"] == expected and "secret" not in shown

@@ -408,7 +408,9 @@ def test_enum_that_names_another_lock_than_its_value_is_refused(
         "slot": locks.once(name, per="1day", slot="{key}"),
     }.get(use, locks.mutex(template))
     call = (lambda key: lock.format(key=key).name) if use == "format" else lock(lambda key: current().name)
-    with pytest.raises(TypeError, match=rf"keep '{use}_{base.__name__}.BANK', write {{key!s}}; to lock '{value}'"):
+    with pytest.raises(
+        TypeError, match=rf"keep '{use}_{base.__name__}.BANK', write {{key!s}}; to lock '{value}'"
+    ):
         call(member)
     assert call(member.value) == (name if use == "slot" else f"{name}:{value}")
 

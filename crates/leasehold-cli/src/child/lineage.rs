@@ -51,6 +51,10 @@ pub(crate) fn identity(_: i32) -> Option<String> {
     None
 }
 
+pub(crate) fn parent_program() -> Option<String> {
+    None
+}
+
 pub(crate) fn relation_to(_: &str) -> Option<Relation> {
     None
 }

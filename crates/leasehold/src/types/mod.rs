@@ -34,6 +34,8 @@ pub(crate) use request::note::{
 };
 pub use request::note::{MAX_NOTE_KIND_BYTES, Note};
 pub use request::owner::{InvalidOwner, MAX_OWNER_BYTES, Owner};
+pub(crate) use request::program::encode_with_program;
+pub use request::program::{PROGRAM_METADATA, name_program};
 pub use request::record::{MAX_RECORD_BYTES, Record};
 pub use request::replication::Replication;
 pub(crate) use status::finding::Check;

@@ -27,7 +27,7 @@ async fn options_replace_earlier_settings_and_can_be_changed_afterwards() {
         assert!(holder.remaining.unwrap() > 50 * SECOND, "{name}");
         let record = holder.record.unwrap();
         assert_eq!(record.label.as_deref(), Some("shared"), "{name}");
-        assert_eq!(record.metadata.keys().collect::<Vec<_>>(), ["after"], "{name}");
+        assert_eq!(record.metadata.keys().collect::<Vec<_>>(), ["after", "leasehold.command"], "{name}");
     }
 }
 

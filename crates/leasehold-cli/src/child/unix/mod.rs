@@ -47,7 +47,7 @@ pub(crate) use self::{
     },
     system::{
         check_system_calls, enclosing_runners, identity, is_ancestor, open_descriptor, own_identity,
-        relation_to, run_front, waiting_runners, watch_process,
+        parent_program, relation_to, run_front, waiting_runners, watch_process,
     },
     terminal::TerminalSettings,
     user::{home, is_user, user_name},

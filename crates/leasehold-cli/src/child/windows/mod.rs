@@ -29,7 +29,7 @@ pub(crate) use self::{
     program::{command_for, exec, find_program, os_string, shell},
     user::{home, is_world_readable, is_world_writable, make_world_readable, user_name},
 };
-pub(crate) use super::lineage::{identity, own_identity, relation_to, waiting_runners};
+pub(crate) use super::lineage::{identity, own_identity, parent_program, relation_to, waiting_runners};
 
 /// Determines the role from the first argument. The guardian runs to completion here.
 pub(crate) fn role(argv: Vec<OsString>) -> Role {

@@ -92,7 +92,8 @@ Examples:
 
 /// With `--detach`, `starter` is the foreground process that waits for the grant.
 pub(crate) async fn run(store: &str, args: &HoldArgs, starter: Option<i32>) -> Result<ExitStatus, Failure> {
-    let mut info = ProcessInfo::this_process("leasehold hold", true);
+    let program = args.stdin.then(child::parent_program).flatten();
+    let mut info = ProcessInfo::this_process(program.as_deref().unwrap_or("leasehold hold"), true);
     info.parent =
         args.parent.and_then(child::identity).map(|process| Parent { process, is_detached: args.detach });
     info.slot.clone_from(&args.once.slot);

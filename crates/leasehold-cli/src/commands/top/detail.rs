@@ -122,12 +122,13 @@ fn waiter_line(waiter: &Waiter, position: u32, shows_mode: bool, now: Now) -> Sp
     vec![Span::raw(format!("{position:>3}  {since:>7}  {who}{mode}"))]
 }
 
-/// Appends an owner's process, and the label.
+/// Appends an owner's process, the program and the label.
 fn with_details(mut text: String, record: Option<&Record>, process: fn(&Record) -> String) -> String {
     if let Some(record) = record {
         if record.owner.is_some() {
             let _ = write!(text, " ({})", process(record));
         }
+        text.extend(text::program(record).map(|program| format!(" {program}")));
         if let Some(label) = &record.label {
             let _ = write!(text, " \"{}\"", escaped(label));
         }

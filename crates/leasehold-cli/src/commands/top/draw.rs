@@ -235,7 +235,9 @@ fn cell(
             return (cut(&group::summary(seen.holders()), wide), palette.colour(Color::Yellow));
         }
         Column::Token | Column::Label if seen.members.len() > 1 => none(),
-        Column::Holder => return (cut(&text::holder_name(holder), wide), palette.colour(Color::Yellow)),
+        Column::Holder => {
+            return (cut(&text::holder_with_program(holder), wide), palette.colour(Color::Yellow));
+        }
         Column::HeldFor => {
             format!("{:>7}", age(holder.since_unix_micros, now).map_or_else(none, short_duration))
         }

@@ -389,7 +389,7 @@ fn matches_filter(seen: &TrackedLock, filter: &str) -> bool {
     has(&seen.name.to_string())
         || seen.holders().any(|holder| {
             let label = holder.record.as_ref().and_then(|record| record.label.as_deref());
-            has(&text::holder_name(holder)) || label.is_some_and(|label| has(&escaped(label)))
+            has(&text::holder_with_program(holder)) || label.is_some_and(|label| has(&escaped(label)))
         })
 }
 

@@ -9,5 +9,6 @@ pub(super) mod metrics;
 mod names;
 mod otlp;
 mod prefixes;
+mod programs;
 mod top;
 mod watch;

@@ -36,9 +36,12 @@ fn top_works(env: &TestEnv) {
         screen.contains("by waiters") && names(screen) == ["other", "job\\u{1b}[2J\\u{a}1"]
     });
     terminal.keys(&["Home", "Enter"]);
-    for part in
-        ["holder      checkout 17", "claim       ", "HISTORY", &format!(":{} \"urgent\"", waiting.id())]
-    {
+    for part in [
+        "holder      checkout 17",
+        "claim       ",
+        "HISTORY",
+        &format!(":{} leasehold hold \"urgent\"", waiting.id()),
+    ] {
         terminal.wait_for(part);
     }
     // A hand-off happens while the detail view is open.

@@ -30,7 +30,8 @@ pub struct Record {
     /// Why the lock is taken.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
-    /// User-defined key-value pairs.
+    /// User-defined key-value pairs. Those that begin with `leasehold.` are ours, such as `leasehold.command`, the name of
+    /// the claim's program.
     #[serde(default, rename = "meta", skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
 }

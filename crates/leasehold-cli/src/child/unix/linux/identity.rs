@@ -28,6 +28,15 @@ pub(crate) fn enclosing_runners() -> Vec<String> {
     ancestors.filter(|&pid| is_helper(pid, GUARDIAN)).filter_map(parent).filter_map(identity).collect()
 }
 
+/// The file name of the parent's program. Its command line could be a title with arguments.
+pub(crate) fn parent_program() -> Option<String> {
+    let pid = parent(own_pid())?;
+    let Ok(path) = fs::read_link(format!("/proc/{pid}/exe")) else {
+        return Some(name(pid)).filter(|name| !name.is_empty());
+    };
+    Some(path.file_name()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned())
+}
+
 pub(crate) fn is_ancestor(pid: i32) -> bool {
     std::iter::successors(parent(own_pid()), |&pid| parent(pid)).any(|ancestor| ancestor == pid)
 }

@@ -15,7 +15,8 @@ pub(crate) use self::{
     dispositions::{die_with_parent, forbid_core_dump, ignored_among, is_pending},
     front::{become_runner, run_front},
     identity::{
-        enclosing_runners, identity, is_ancestor, name_runner, own_identity, relation_to, waiting_runners,
+        enclosing_runners, identity, is_ancestor, name_runner, own_identity, parent_program, relation_to,
+        waiting_runners,
     },
     packets::{RECEIVE_FLAGS, SEND_FLAGS, close_on_exec, receive_packet, send_packet, socket_pair},
     process::watch_process,

@@ -18,4 +18,6 @@ pub(crate) use self::{
     tree::ProcessTree,
     wakeups::Wakeups,
 };
-pub(crate) use crate::child::lineage::{identity, name_runner, own_identity, relation_to, waiting_runners};
+pub(crate) use crate::child::lineage::{
+    identity, name_runner, own_identity, parent_program, relation_to, waiting_runners,
+};
