@@ -92,7 +92,7 @@ fn dispatch(
         Command::Wait(args) => buffered(commands::wait::run(store, &args)),
         Command::Check(args) => buffered(commands::check::run(store, &args)),
         Command::Doctor(args) => buffered(commands::doctor::run(store, &args)),
-        Command::Cron(args) => commands::cron::run(store, &args, settings),
+        Command::Cron(args) => commands::cron::run(store, &args, settings, argv, context),
         Command::Jobs(args) => buffered(commands::jobs::run(store, &args)),
         Command::Once(args) => buffered(commands::once::run(store, &args)),
         Command::Watch(args) => streaming(commands::watch::run(store, &args)),

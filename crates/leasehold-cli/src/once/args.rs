@@ -69,6 +69,10 @@ pub(crate) struct OnceArgs {
     /// Add the run to `leasehold jobs`, as --cron and --once-per do
     #[arg(long)]
     pub(crate) record: bool,
+
+    /// Whether a pause is an error even for a scheduled job.
+    #[arg(skip)]
+    pub(crate) fails_if_paused: bool,
 }
 
 /// The value of `--once-per`.

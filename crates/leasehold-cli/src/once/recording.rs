@@ -24,6 +24,7 @@ const SLOW_RECORDING: Duration = Duration::from_secs(1);
 pub(crate) struct Recording {
     schedule: Option<Schedule>,
     is_recorded: bool,
+    fails_if_paused: bool,
     overdue_after: Option<Duration>,
     pending: Option<PendingRun>,
     log: Option<RunLog>,
@@ -33,6 +34,7 @@ impl Recording {
     pub(crate) fn new(args: &OnceArgs, schedule: Option<Schedule>) -> Self {
         Self {
             is_recorded: args.record || schedule.is_some(),
+            fails_if_paused: args.fails_if_paused,
             overdue_after: args.overdue_after,
             schedule,
             pending: None,
@@ -83,7 +85,11 @@ impl Recording {
             match turn {
                 Turn::Done(past) => {
                     if let Some(pause) = past.pause() {
-                        reporter.paused(format!("{} did not run: it was {pause}", guard.name()));
+                        let why = format!("{} did not run: it was {pause}", guard.name());
+                        if self.fails_if_paused {
+                            return Ok(Some(reporter.failed(&why, exit::FAILURE).code()));
+                        }
+                        reporter.paused(why);
                         return Ok(Some(0));
                     }
                     reporter.already_ran(&past.run, message(&past, schedule), needs_attention(&past));

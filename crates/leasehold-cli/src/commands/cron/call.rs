@@ -63,21 +63,31 @@ impl Order {
         is_withdrawn: Arc<AtomicBool>,
         context: RunnerContext,
     ) -> Result<ExitStatus, Failure> {
-        let assigned =
-            self.variables.iter().rfind(|(name, _)| name == "SHELL").map(|(_, shell)| shell.as_str());
-        let shell = assigned.filter(|shell| !shell.is_empty()).unwrap_or(DEFAULT_SHELL).to_owned();
-        let mut words = vec!["run", "--nonblock", "--quiet-if-busy"];
-        words.extend(self.flags.iter().map(String::as_str));
-        words.extend(["NAME", "--", &shell, "-c", &self.command]);
-        let matches = RunArgs::augment_args(clap::Command::new("run")).try_get_matches_from(words);
-        let mut args =
-            matches.and_then(|matches| RunArgs::from_arg_matches(&matches)).map_err(Failure::usage)?;
-        // Among the words, it could pass for a flag.
-        args.lock.names = vec![self.name.into()];
-        self.variables.push(("SHELL".into(), shell));
-        let call = Call { variables: self.variables, is_withdrawn };
-        run_tick(&self.store, args, self.tick, call, events.try_clone()?, context)
+        self.flags.push("--quiet-if-busy".into());
+        let args = run_arguments(&self.name, &self.flags, &self.command, &mut self.variables)?;
+        let call = Call { is_withdrawn };
+        run_tick(&self.store, args, self.variables, self.tick, call, events.try_clone()?, context)
     }
+}
+
+/// The arguments of a job's `run`, which does not wait for its lock. The shell is taken from `variables`, or added to them.
+pub(super) fn run_arguments(
+    name: &str,
+    flags: &[String],
+    command: &str,
+    variables: &mut Vec<(String, String)>,
+) -> Result<RunArgs, Failure> {
+    let assigned = variables.iter().rfind(|(name, _)| name == "SHELL").map(|(_, shell)| shell.as_str());
+    let shell = assigned.filter(|shell| !shell.is_empty()).unwrap_or(DEFAULT_SHELL).to_owned();
+    let mut words = vec!["run", "--nonblock"];
+    words.extend(flags.iter().map(String::as_str));
+    words.extend(["NAME", "--", &shell, "-c", command]);
+    let matches = RunArgs::augment_args(clap::Command::new("run")).try_get_matches_from(words);
+    let mut args = matches.and_then(|matches| RunArgs::from_arg_matches(&matches)).map_err(Failure::usage)?;
+    // Among the words, it could pass for a flag.
+    args.lock.names = vec![name.into()];
+    variables.push(("SHELL".into(), shell));
+    Ok(args)
 }
 
 /// The `main` of a call.

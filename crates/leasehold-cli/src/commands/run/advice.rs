@@ -35,7 +35,7 @@ pub(super) fn for_leftovers(
     if plan.args.leave_running || plan.args.wait_for_children || plan.args.kill_leftovers {
         return String::new();
     }
-    let place = match plan.call {
+    let place = match plan.crontab {
         Some(_) => format!("in the \"# leasehold:\" comment of {}, ", plan.lock.names[0]),
         None => String::new(),
     };

@@ -51,6 +51,28 @@ pub(crate) fn run(
         child::set_variables(&variables, &mut command);
         return Ok(child::exec(&mut command).into());
     }
+    supervise(store, &plan, argv, context)
+}
+
+/// A job of a crontab, started by hand. It differs from `run` only in its `variables`.
+pub(crate) fn run_job(
+    store: &str,
+    args: RunArgs,
+    variables: Vec<(String, String)>,
+    argv: &[OsString],
+    context: Option<RunnerContext>,
+) -> Result<ExitStatus, Failure> {
+    let plan = RunPlan { crontab: Some(variables), ..RunPlan::check(args).map_err(Failure::Flags)? };
+    child::find_program(&plan.command[0]).map_err(|(code, why)| Failure::Exit(code, why))?;
+    supervise(store, &plan, argv, context)
+}
+
+fn supervise(
+    store: &str,
+    plan: &RunPlan,
+    argv: &[OsString],
+    context: Option<RunnerContext>,
+) -> Result<ExitStatus, Failure> {
     child::check_system_calls().map_err(|why| Failure::Exit(exit::FAILURE, why))?;
     if context.is_none()
         && let Some(status) = child::run_front(argv, plan.policy, &text::names(&plan.lock.names))?
@@ -58,13 +80,14 @@ pub(crate) fn run(
         return Ok(status);
     }
     let context = context.map_or_else(RunnerContext::direct, Ok)?;
-    block_on(runner::run(store, &plan, context))?
+    block_on(runner::run(store, plan, context))?
 }
 
 /// A run for `leasehold cron`, which names the tick and reads the `events`.
 pub(crate) fn run_tick(
     store: &str,
     args: RunArgs,
+    variables: Vec<(String, String)>,
     tick: SystemTime,
     call: Call,
     events: File,
@@ -72,7 +95,7 @@ pub(crate) fn run_tick(
 ) -> Result<ExitStatus, Failure> {
     let mut plan = RunPlan::check(args).map_err(Failure::Flags)?;
     plan.once = plan.once.map(|schedule| schedule.for_tick(tick)).transpose()?;
-    plan.call = Some(call);
+    (plan.crontab, plan.call) = (Some(variables), Some(call));
     plan.lock.is_tick = true;
     let mut reporter = Reporter::new(&plan.lock, false);
     reporter.copy_events_to(events)?;

@@ -22,14 +22,14 @@ pub(crate) struct RunPlan {
     pub(crate) command: Vec<OsString>,
     pub(crate) policy: StopPolicy,
     pub(crate) once: Option<Schedule>,
+    /// For a job of a crontab: its variables, for the command alone. The last one of a name counts.
+    pub(crate) crontab: Option<Vec<(String, String)>>,
     pub(crate) call: Option<Call>,
 }
 
-/// What `leasehold cron` adds to a run.
+/// What the cron runner adds to a run.
 #[derive(Debug)]
 pub(crate) struct Call {
-    /// For the command alone. The last one of a name counts.
-    pub(crate) variables: Vec<(String, String)>,
     /// Whether `cron` is stopping. The run asks once, when it has got its lock.
     pub(crate) is_withdrawn: Arc<AtomicBool>,
 }
@@ -71,7 +71,7 @@ impl RunPlan {
             Some(text) => child::shell(text),
             None => args.command.clone(),
         };
-        Ok(Self { args, lock, command, policy, once, call: None })
+        Ok(Self { args, lock, command, policy, once, crontab: None, call: None })
     }
 }
 

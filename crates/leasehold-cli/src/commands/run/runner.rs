@@ -615,7 +615,7 @@ impl<'a> Run<'a> {
 
     /// Those of a crontab, except where the run has its `own`.
     fn deferred_variables(&self, own: &Variables) -> Vec<(String, OsString)> {
-        let given = self.plan.call.iter().flat_map(|call| &call.variables);
+        let given = self.plan.crontab.iter().flatten();
         given
             .filter(|(name, _)| own.iter().all(|(other, _)| name != other))
             .map(|(name, value)| (format!("{}{name}", child::DEFERRED), value.into()))

@@ -1,5 +1,6 @@
 //! `leasehold cron`. The tests in `rules` set the store's clock, and those in `fleet` take real minutes.
 
+mod by_hand;
 mod examples;
 mod fleet;
 mod hosts;

@@ -314,6 +314,7 @@ impl<'a> Reader<'a> {
         self.jobs.push(Job {
             name,
             schedule,
+            has_zone: self.zone.is_some(),
             start_within,
             flags,
             command,

@@ -62,6 +62,8 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/guides/cron.md", "toml", 1),
     ("docs/concepts/grace.md", "toml", 1),
     ("docs/guides/start.md", "sh,shown", 1),
+    // Tested in `cron::by_hand`.
+    ("docs/reference/jobs.md", "sh,shown", 1),
     ("docs/guides/rust.md", "toml", 1),
     // Needs a Kubernetes cluster.
     ("docs/reference/stores/redis-helm.md", "sh,shown", 3),
