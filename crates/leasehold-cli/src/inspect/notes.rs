@@ -47,9 +47,11 @@ impl BreakNote {
     pub(crate) fn describe(&self, view: &LockView) -> String {
         let age = text::age(self.since_unix_micros, view);
         let ago = age.map_or_else(String::new, |age| format!("{} ago ", text::rough(age)));
-        let held =
-            former_holder(&self.record).map_or_else(String::new, |who| format!(" (it was held by {who})"));
-        format!("{ago}{}{held}", self.summary())
+        format!("{ago}{}{}", self.summary(), self.former())
+    }
+
+    fn former(&self) -> String {
+        former_holder(&self.record).map_or_default(|who| format!(" (it was held by {who})"))
     }
 
     pub(crate) fn json(&self) -> Value {
@@ -80,6 +82,13 @@ impl From<RecordedBreak> for BreakNote {
 /// Whose lock the break of this record took, with the token and the remaining lease. Safe to print.
 pub(crate) fn former_holder(record: &Record) -> Option<String> {
     record.metadata.get(HOLDER_KEY).map(|who| escaped(who))
+}
+
+/// Who broke the lock, why and from whom, if this holder only keeps others out after a break. Safe to print.
+pub(crate) fn describe_break(holder: &Holder) -> Option<String> {
+    let record = holder.record.as_ref().filter(|record| record.metadata.contains_key(TOKEN_KEY))?;
+    let note = BreakNote { record: record.clone(), since_unix_micros: None };
+    Some(format!("broken {}{}", note.summary(), note.former()))
 }
 
 /// The most recent break on record. One round trip.

@@ -5,9 +5,9 @@
     reason = "templates pass fields by reference"
 )]
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use leasehold::admin::LockView;
+use leasehold::admin::{LockView, Record};
 use leasehold::once::{Entry, History, JobState, JobStatus, State};
 use leasehold::store::Name;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -20,6 +20,41 @@ const UNKNOWN: &str = "–";
 /// Relative, so that a proxy can serve the dashboard below any path.
 pub(super) fn link(name: &Name) -> String {
     format!("show?name={}", percent_encode(name.as_bytes(), NON_ALPHANUMERIC))
+}
+
+/// Whether a browser would hide some of its spaces.
+pub(super) fn is_spaced(name: &Name) -> bool {
+    let bytes = name.as_bytes();
+    bytes.starts_with(b" ") || bytes.ends_with(b" ") || bytes.array_windows().any(|pair| pair == b"  ")
+}
+
+/// With escapes for the characters that pass for a space.
+pub(super) fn name(name: &Name) -> String {
+    let shown =
+        |c: char| if c.is_whitespace() && c != ' ' { c.escape_unicode().to_string() } else { c.into() };
+    name.to_string().chars().map(shown).collect()
+}
+
+/// The program of a holder or waiter, and its process if an owner stands in for that.
+pub(super) fn origin(record: &Option<Record>) -> String {
+    let Some(record) = record else { return String::new() };
+    let process = record.owner.as_ref().map(|_| text::holding_process(record));
+    text::program(record).into_iter().chain(process).collect::<Vec<_>>().join(" on ")
+}
+
+/// The time of day, or the date if that would be ambiguous.
+pub(super) fn clock_time(time: &SystemTime, now: SystemTime) -> String {
+    let distance = now.duration_since(*time).unwrap_or_else(|ahead| ahead.duration());
+    let full = utc(time);
+    let (date, hour) = full.split_once(' ').unwrap_or_default();
+    if distance < Duration::from_hours(20) { hour } else { date }.into()
+}
+
+/// When a hold or a wait began.
+pub(super) fn since(micros: &Option<u64>, lock: &LockView) -> String {
+    let Some((micros, age)) = micros.zip(text::age(*micros, lock)) else { return String::new() };
+    let time = UNIX_EPOCH + Duration::from_micros(micros);
+    clock_time(&time, time + age)
 }
 
 pub(super) fn utc(time: &SystemTime) -> String {

@@ -3,6 +3,7 @@
 mod access;
 pub(crate) mod args;
 mod format;
+mod losses;
 mod metrics;
 mod pages;
 mod poll;

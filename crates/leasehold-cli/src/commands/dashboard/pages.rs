@@ -2,13 +2,15 @@
 
 use askama::Template;
 use leasehold::admin::LockView;
-use leasehold::once::{DamagedJob, JobStatus};
+use leasehold::once::{DamagedJob, JobStatus, State};
 use leasehold::store::{MAX_NAME_BYTES, Name};
 use wildmatch::WildMatch;
 
 use super::format;
 use super::poll::News;
 use super::snapshot::Snapshot;
+use crate::inspect::notes;
+use crate::lock::process_info::ProcessInfo;
 use crate::once::history;
 use crate::output::{group, shell, text};
 
@@ -45,11 +47,12 @@ struct Verdict {
 }
 
 impl Verdict {
-    fn of(snapshot: &Snapshot) -> Self {
+    fn of(snapshot: &Snapshot, news: &News) -> Self {
         let list = &snapshot.jobs;
         let trouble = list.jobs.iter().filter(|job| job.is_trouble()).count() + list.damaged.len();
         let (class, headline) = match trouble {
             0 if list.incomplete.is_some() => ("doubt", "Jobs may be missing".into()),
+            0 if news.losses.count() > 0 => ("doubt", "Failures may be missing".into()),
             0 if list.jobs.is_empty() => ("idle", "No jobs".into()),
             0 => ("ok", "No job is in trouble".into()),
             1 => ("failed", "1 job needs attention".into()),
@@ -109,17 +112,45 @@ impl<'a> Detail<'a> {
         }
     }
 
-    /// What an operator may want to do, and the command for it, without the name.
-    fn commands(&self) -> Vec<(&'static str, &'static str)> {
+    /// What an operator can do in this state, and the command for it, without the name.
+    fn commands(&self) -> Vec<(&'static str, String)> {
         let (is_job, is_paused) = (self.job.is_some(), self.job.is_some_and(|job| job.pause.is_some()));
+        let last_run = self.job.and_then(|job| job.history.runs().first());
+        let is_running = last_run.is_some_and(|run| run.state == State::Running);
+        // A run is stopped instead, or another host would repeat it.
+        let holders = || self.lock.into_iter().flat_map(LockView::holders).filter(|_| !is_running);
+        let listens = holders().any(|holder| ProcessInfo::holder(holder).listens == Some(true));
+        let token = holders()
+            .filter(|holder| notes::describe_break(holder).is_none())
+            .find_map(|holder| holder.token);
+        let breaking = token.map_or_default(|token| format!("break --expect-token {token} --reason stuck"));
         let all = [
             (is_job && !is_paused, "Pause it on all hosts", "jobs pause --for 2h --reason maintenance"),
             (is_paused, "End the pause", "jobs resume"),
-            (is_job, "Stop a run, so that no host repeats it", "jobs stop"),
-            (self.damaged.is_some(), "Delete what the store has of it", "jobs forget"),
-            (!is_job && self.lock.is_some(), "Ask the holder to release it", "ask --why maintenance"),
+            (is_running, "Stop this run, so that no host repeats it", "jobs stop"),
+            (self.damaged.is_some() && self.lock.is_none(), "Delete what the store has of it", "jobs forget"),
+            (listens, "Ask the holder to release it", "ask --why maintenance"),
+            (token.is_some(), "Take it from a holder that is stuck, and wait out its lease", &breaking),
             (true, "See its lock and the whole queue", "show"),
         ];
-        all.into_iter().filter_map(|(applies, what, command)| applies.then_some((what, command))).collect()
+        all.into_iter()
+            .filter(|(applies, ..)| *applies)
+            .map(|(_, what, command)| (what, command.into()))
+            .collect()
+    }
+}
+
+/// The page for an address that shows nothing.
+#[derive(Template)]
+#[template(path = "missing.html")]
+pub(super) struct Missing<'a> {
+    /// The dashboard's address, relative to this one, because a proxy can serve it below any path.
+    root: String,
+    why: &'a str,
+}
+
+impl<'a> Missing<'a> {
+    pub(super) fn new(path: &str, why: &'a str) -> Self {
+        Self { root: "./".to_owned() + &"../".repeat(path.matches('/').count().saturating_sub(1)), why }
     }
 }

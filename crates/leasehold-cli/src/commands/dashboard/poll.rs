@@ -7,6 +7,7 @@ use hyper::body::Bytes;
 use leasehold::clock;
 use tokio::sync::watch;
 
+use super::losses::Losses;
 use super::metrics;
 use super::snapshot::{Snapshot, read};
 use crate::output::log;
@@ -19,6 +20,7 @@ pub(super) struct News {
     pub(super) location: String,
     /// The last read that succeeded, however old it is.
     pub(super) last: Option<Snapshot>,
+    pub(super) losses: Losses,
     /// Those of `last`, shared by all scrapes.
     metrics: Bytes,
     error: Option<String>,
@@ -28,7 +30,7 @@ pub(super) struct News {
 impl News {
     pub(super) fn new(location: &str, interval: Duration) -> Self {
         let (location, max_age) = (escaped(location), interval + 2 * READ_TIMEOUT);
-        Self { location, last: None, metrics: Bytes::new(), error: None, max_age }
+        Self { location, last: None, losses: Losses::default(), metrics: Bytes::new(), error: None, max_age }
     }
 
     pub(super) fn age(&self) -> Option<Duration> {
@@ -62,7 +64,12 @@ pub(super) async fn forever(store: &str, interval: Duration, news: &watch::Sende
         match result {
             Ok(snapshot) => {
                 let metrics = metrics::render(&location, Some(&snapshot));
-                news.send_modify(|it| (it.last, it.metrics, it.error) = (Some(snapshot), metrics, None));
+                news.send_modify(|it| {
+                    if let Some(before) = &it.last {
+                        it.losses.compare(before, &snapshot);
+                    }
+                    (it.last, it.metrics, it.error) = (Some(snapshot), metrics, None);
+                });
             }
             Err(error) => news.send_modify(|it| it.error = Some(error)),
         }

@@ -7,7 +7,7 @@ use leasehold::store::Name;
 use percent_encoding::percent_decode_str;
 
 use super::access::Access;
-use super::pages::{Detail, Overview};
+use super::pages::{Detail, Missing, Overview};
 use super::poll::News;
 use crate::http::{PROMETHEUS, Request, Response, ok, refusal};
 
@@ -33,18 +33,24 @@ fn route(request: &Request, news: &News) -> Response {
     }
     let text = |key| String::from_utf8_lossy(&parameter(request, key)).trim().to_owned();
     let number = |key| text(key).parse().unwrap_or(1);
-    match request.uri().path() {
+    let path = request.uri().path();
+    let missing = |status, why: &str| {
+        let mut response = html(&Missing::new(path, why));
+        *response.status_mut() = status;
+        response
+    };
+    match path {
         "/" => html(&Overview::new(news, &text("q"), number("jobs"), number("locks"))),
         // The name is not part of the path, where a browser would resolve `..`.
         "/show" => match Name::new(parameter(request, "name")) {
             Ok(name) => html(&Detail::new(news, &name)),
-            Err(error) => refusal(StatusCode::BAD_REQUEST, &error.to_string()),
+            Err(error) => missing(StatusCode::BAD_REQUEST, &error.to_string()),
         },
         "/metrics" => ok(PROMETHEUS, news.metrics()),
         "/style.css" => ok("text/css; charset=utf-8", include_str!("../../../templates/style.css")),
         "/refresh.js" => ok("text/javascript; charset=utf-8", include_str!("../../../templates/refresh.js")),
         "/icon.svg" => ok("image/svg+xml", include_str!("../../../templates/icon.svg")),
-        _ => refusal(StatusCode::NOT_FOUND, "the dashboard is at /, and metrics are at /metrics"),
+        _ => missing(StatusCode::NOT_FOUND, "there is no page at this address"),
     }
 }
 

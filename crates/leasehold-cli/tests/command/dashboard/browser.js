@@ -1,22 +1,11 @@
-// Drives the dashboard in Chromium, against real jobs. `leasehold` is on the PATH, with an empty store.
+// Drives the dashboard in Chromium, against real jobs.
 const assert = require("node:assert/strict");
-const { execFileSync, spawn, spawnSync } = require("node:child_process");
+const { execFileSync, spawn } = require("node:child_process");
 const { once } = require("node:events");
-const { chromium } = require("playwright-core");
+const { launch, shell, start } = require("./driver.js");
 
 const MARKUP = `<img src=x onerror="alert('x')">&amp;`;
 const NAMES = [MARKUP, `it's "$HOME" a+b`, "../a/b?c#d%41", "-請求書 تقرير", "long".repeat(60)];
-const shell = (line) => execFileSync("bash", ["-c", line], { encoding: "utf8" }).trim();
-
-const children = [];
-process.on("exit", () => children.forEach((child) => child.kill()));
-process.on("SIGTERM", () => process.exit(1));
-
-async function start(...args) {
-  const child = spawn("leasehold", args, { stdio: ["ignore", "pipe", "inherit"] });
-  children.push(child);
-  return [child, String(await once(child.stdout, "data")).trim()];
-}
 
 /** Runs a job, whose name may begin with a hyphen. */
 async function job(name, code) {
@@ -34,9 +23,7 @@ async function namesStayText(page, url) {
     await page.locator("#history").waitFor();
     assert.equal(await page.locator("#status h1").textContent(), name);
     assert.equal(await page.locator("#history small").textContent(), MARKUP);
-    const commands = await page.locator("pre").allTextContents();
-    shell(commands[0]);
-    assert.equal(spawnSync("bash", ["-c", commands[1]]).status, 1, "nothing runs that could be stopped");
+    (await page.locator("pre").allTextContents()).forEach(shell);
   }
   await page.getByText("End the pause").waitFor();
   shell(await page.locator("pre").first().textContent());
@@ -78,7 +65,7 @@ async function main() {
   for (const name of NAMES) await job(name, 0);
   await start("hold", ...Array.from({ length: 102 }, (_, at) => `order-${100 + at}`));
   const [dashboard, url] = await start("dashboard", "--listen", "0", "--interval", "500ms");
-  const browser = await chromium.launch({ executablePath: shell("command -v chromium"), args: ["--disable-gpu"] });
+  const browser = await launch();
   const page = await browser.newPage();
   page.setDefaultTimeout(60000);
   const errors = [];

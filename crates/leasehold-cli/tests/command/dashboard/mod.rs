@@ -72,22 +72,59 @@ fn empty_store_explains_how_to_start_and_that_works() {
     dashboard.awaits("/", &["<h1>No job is in trouble", "<bdi>nightly-report<"]);
 }
 
+/// The commands on a page, without `leasehold`.
+fn offers(page: &str) -> Vec<&str> {
+    page.split("<pre>leasehold ").skip(1).map(|rest| rest.split("</pre>").next().unwrap()).collect()
+}
+
 #[test]
-fn every_command_that_a_page_offers_is_accepted() {
+fn every_command_that_a_page_offers_works_in_its_state() {
     let env = TestEnv::new();
     env.expect(
         "$L run --record job -- true && $L run --record idle -- true && $L jobs pause idle --for 1h >&2",
         0,
         "",
     );
-    let holder = env.hold_listed(&["held"]);
+    let listening = env.hold_listed(&["held", "--on-ask", "release"]);
+    let running = env.start(&["--record"], "echo up; exec sleep 300");
+    env.exits(0, ["acquire", "--ttl", "10m", "deaf"]);
     let dashboard = Dashboard::start(&env);
-    let pages = [("job", "jobs pause"), ("idle", "jobs resume"), ("held", "leasehold ask")];
-    for page in pages.map(|(name, offer)| dashboard.awaits(&format!("/show?name={name}"), &[offer])) {
-        for command in page.split("<pre>").skip(1).map(|rest| rest.split("</pre>").next().unwrap()) {
-            let output = env.shell(command).output().unwrap();
-            assert!(matches!(output.status.code(), Some(0 | 1)), "{command}: {output:?}");
+    dashboard.awaits("/", &["<bdi>deaf"]);
+    for (name, expected) in [
+        ("job", &["jobs pause", "show"][..]),
+        ("idle", &["jobs resume", "show"]),
+        ("x", &["jobs pause", "jobs stop", "show"]),
+        ("held", &["ask", "break", "show"]),
+        ("deaf", &["break", "show"]),
+    ] {
+        let page = dashboard.get(&format!("/show?name={name}"));
+        let offers = offers(&page);
+        assert!(offers.len() == expected.len(), "{name}: {offers:?}");
+        for (offer, start) in offers.into_iter().zip(expected) {
+            assert!(offer.starts_with(start), "{name}: {offer}");
+            match (name, *start) {
+                // The holder has left, as it was asked to.
+                ("held", "break") => {}
+                (_, "break") => drop(env.exits(0, offer.split(' ').chain(["--delay", "0"]))),
+                _ => drop(env.exits(0, offer.split(' '))),
+            }
         }
+    }
+    listening.finish();
+    running.exits(123);
+}
+
+#[test]
+fn holder_with_an_owner_has_its_process_and_a_clock_time() {
+    let env = TestEnv::new();
+    let holder = env.start(&["--owner", "deploy-7"], "echo up; exec sleep 300");
+    let shown = &env.show()["holder"];
+    let process = format!(" on {}:{}<", shown["host"].as_str().unwrap(), shown["pid"]);
+    let since = std::time::UNIX_EPOCH + Duration::from_millis(shown["since_unix_ms"].as_u64().unwrap());
+    let time = format!("<small>{} UTC<", &humantime::format_rfc3339_seconds(since).to_string()[11..19]);
+    let dashboard = Dashboard::start(&env);
+    for path in ["/", "/show?name=x"] {
+        dashboard.awaits(path, &["deploy-7", &process, &time]);
     }
     holder.terminate();
 }
@@ -105,14 +142,15 @@ fn waiters_have_labels_and_a_break_shows_no_handle() {
     env.exits(0, ["release", &handle]);
     Running::of(waiter).terminate();
     assert!(page.contains("import") && !page.contains("<b>import") && !page.contains("<b>ann"), "{page}");
-    assert!(!page.contains(&handle), "{page}");
+    assert!(!page.contains(&handle) && !page.contains(handle.split('.').nth(1).unwrap()), "{page}");
+    assert!(page.contains("broken by &#60;b&#62;ann") && page.contains("(it was held by stuck"), "{page}");
+    assert_eq!((offers(&page), page.contains(">holds<")), (vec!["show x"], false));
 }
 
-#[test]
-#[ignore = "needs chromium"]
-fn pages_work_in_a_browser() {
+fn in_a_browser(script: &str) {
     let env = TestEnv::new();
-    let mut node = env.script("sh", r#"exec timeout 170 node "$CRATE/tests/command/dashboard/browser.js""#);
+    let mut node =
+        env.script("sh", &format!(r#"exec timeout 170 node "$CRATE"/tests/command/dashboard/{script}"#));
     node.env("CRATE", env!("CARGO_MANIFEST_DIR"));
     node.env(
         "NODE_PATH",
@@ -120,4 +158,22 @@ fn pages_work_in_a_browser() {
     );
     let output = node.output().unwrap();
     assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn pages_work_in_a_browser() {
+    in_a_browser("browser.js");
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn refresh_disturbs_no_reader_at_a_desktop() {
+    in_a_browser("reading.js 1280");
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn refresh_disturbs_no_reader_on_a_phone() {
+    in_a_browser("reading.js 360");
 }

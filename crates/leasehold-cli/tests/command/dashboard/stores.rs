@@ -6,6 +6,7 @@ use leasehold_chaos::servers::RedisServer;
 
 use super::Dashboard;
 use crate::common::{Running, TestEnv};
+use crate::jobs::answers::Calendar;
 
 /// Checks that `reader` sees a failed job, a running one, and its waiter.
 fn sees_everything(env: &TestEnv, reader: String) {
@@ -85,4 +86,37 @@ fn replica_is_no_good_news() {
     let replica = RedisServer::builder().replica_of(primary.port()).start();
     let env = TestEnv::with_store(replica.url());
     Dashboard::start(&env).awaits("/", &["<h1>Jobs may be missing", "is a replica"]);
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn lost_histories_are_reported_until_their_jobs_have_run() {
+    let mut server = RedisServer::start();
+    let env = TestEnv::with_store(server.url() + "?grace=off");
+    env.expect("for job in a b retired; do $L run --record $job -- false; done", 1, "");
+    let dashboard = Dashboard::start(&env);
+    dashboard.awaits("/", &["<h1>3 jobs need attention"]);
+    env.exits(0, ["jobs", "forget", "retired"]);
+    assert!(!dashboard.awaits("/", &["<h1>2 jobs need attention"]).contains("may be missing"));
+    server.restart();
+    env.exits(0, ["jobs", "declare", "a", "--once-per", "1week"]);
+    let warning = "failures and pauses may be missing";
+    dashboard.awaits("/", &["<h1>Failures may be missing", "<bdi>a<", "history of 2 jobs", warning]);
+    env.expect("$L run --record a -- true && $L run --record b -- true", 0, "");
+    assert!(!dashboard.awaits("/", &["<h1>No job is in trouble"]).contains(warning));
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn overdue_job_names_the_first_tick_that_it_has_missed() {
+    let calendar = Calendar::new();
+    calendar.go_to(1);
+    calendar.env.exits(0, ["jobs", "declare", "a", "--cron", "@hourly", "--time-zone", "UTC"]);
+    calendar.go_to(200);
+    let dashboard = Dashboard::start(&calendar.env);
+    for path in ["/", "/show?name=a"] {
+        let page = dashboard.awaits(path, &["missed the tick of "]);
+        let tick = page.split_once("missed the tick of ").unwrap().1;
+        assert!(tick[10..].starts_with(" 01:00:00 UTC"), "{tick}");
+    }
 }

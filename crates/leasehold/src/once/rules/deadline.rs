@@ -17,6 +17,27 @@ pub(crate) fn overdue_at(
     schedule: Option<&Schedule>,
     orders: &Orders,
 ) -> Option<SystemTime> {
+    let (duty, served) = duty(history, card, schedule, orders)?;
+    duty.deadline(served)
+}
+
+/// The first tick, or start of a period, that the job still owes a run for.
+pub(crate) fn first_owed(
+    history: &History,
+    card: &Card,
+    schedule: &Schedule,
+    orders: &Orders,
+) -> Option<SystemTime> {
+    schedule.next_start(duty(history, card, Some(schedule), orders)?.1)
+}
+
+/// What is expected of the job, and up to when it has been served.
+fn duty<'a>(
+    history: &History,
+    card: &Card,
+    schedule: Option<&'a Schedule>,
+    orders: &Orders,
+) -> Option<(Duty<'a>, SystemTime)> {
     let last = history.runs().first().filter(|run| run.token.get() >= card.token);
     let duty = Duty {
         schedule,
@@ -32,7 +53,7 @@ pub(crate) fn overdue_at(
             }
         }
     }
-    duty.deadline(served)
+    Some((duty, served))
 }
 
 /// How late a run may start, if its tick is `gap` before the next.

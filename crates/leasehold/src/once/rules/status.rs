@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
 
-use super::deadline::overdue_at;
+use super::deadline::{first_owed, overdue_at};
 use crate::once::format::card::Card;
 use crate::once::format::history::{History, State};
 use crate::once::format::orders::{Orders, Pause};
@@ -94,6 +94,8 @@ pub struct JobStatus {
     pub next_tick: Option<SystemTime>,
     /// When it is overdue unless another run starts.
     pub overdue_at: Option<SystemTime>,
+    /// If it is overdue: the first tick, or start of a period, that has had no run.
+    pub missed_tick: Option<SystemTime>,
     /// The pause in force.
     pub pause: Option<Pause>,
     /// When a call was skipped that fitted no tick of its cron line, if that was in the last eight days. The scheduler
@@ -151,10 +153,26 @@ pub(crate) fn assess(
         Some(State::Succeeded) | None => JobState::Ok,
         Some(_) => JobState::Failed,
     };
+    let missed_tick = card
+        .zip(schedule)
+        .filter(|_| state == JobState::Overdue)
+        .and_then(|(card, schedule)| first_owed(&history, card, schedule, orders))
+        .filter(|tick| *tick <= now);
     let from = pause.as_ref().map_or(now, Pause::last_moment);
     let next_tick = schedule.and_then(|schedule| schedule.next_start(from));
     let (schedule, failures) = (schedule.map(Schedule::to_string), history.failures());
     let off_schedule = card.and_then(|card| from_millis(card.off_schedule?.called_ms));
     let off_schedule = off_schedule.filter(|called| now < *called + OFF_SCHEDULE_SHOWN);
-    JobStatus { name, state, schedule, history, failures, next_tick, overdue_at, pause, off_schedule }
+    JobStatus {
+        name,
+        state,
+        schedule,
+        history,
+        failures,
+        next_tick,
+        overdue_at,
+        missed_tick,
+        pause,
+        off_schedule,
+    }
 }
