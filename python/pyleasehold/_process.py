@@ -62,16 +62,18 @@ def forward_logs() -> None:
 
 
 def _program() -> str:
-    """The script, the module of `python -m`, or else the interpreter. Never an argument."""
-    spec = getattr(sys.modules.get("__main__"), "__spec__", None)
+    """The script, the module of `python -m`, or else the interpreter. A program can change `sys.argv`."""
+    main = sys.modules.get("__main__")
+    spec = getattr(main, "__spec__", None)
     if spec and spec.name != "__main__":
         return str(spec.name).removesuffix(".__main__")
-    first = str(sys.argv[0]) if sys.argv else ""
-    if first == "-m" and len(sys.argv) <= len(sys.orig_argv):
-        # The module's package is still being imported.
-        module = sys.orig_argv[-len(sys.argv)]
-        return module.partition("m")[2] if module.startswith("-") else module
-    return (sys.executable or "python") if first in ("", "-", "-c") else first
+    if (path := getattr(main, "__file__", None)) and path != "<stdin>":
+        # A directory or a zip file has its code in `__main__.py`.
+        return str(path).removesuffix(f"{os.sep}__main__.py")
+    # The module's package is still being imported.
+    if sys.orig_argv[1:2] == ["-m"]:
+        return sys.orig_argv[2]
+    return sys.executable or "python"
 
 
 def prepare() -> None:

@@ -432,13 +432,14 @@ def test_threads_that_share_a_client_keep_a_counter_exact(redis_url: str, name: 
         ("app/bill.py", "bill.py"),
         ("-m app.bill", "app.bill"),
         ("-m app", "app"),
-        ("-Bmeager.main", "eager.main"),
+        ("-m eager.main", "eager.main"),
+        ("app", "app"),
         ("-c __import__('app.bill')", os.path.basename(sys.executable)),
     ],
 )
 def test_holder_is_shown_with_its_program(redis_url, name, tmp_path, monkeypatch, arguments, expected):
     show = command(redis_url, "show", "--json", name)
-    code = f"import pyleasehold, subprocess\nwith pyleasehold.connect({redis_url!r}).mutex({name!r}): subprocess.run({show!r})"
+    code = f"import pyleasehold, subprocess, sys\ndel sys.argv[0]\nwith pyleasehold.connect({redis_url!r}).mutex({name!r}): subprocess.run({show!r})"
     files = {"app/bill.py": code, "app/__main__.py": code, "eager/__init__.py": code, "eager/main.py": ""}
     for path, text in files.items():
         (tmp_path / path).parent.mkdir(exist_ok=True)
