@@ -18,8 +18,6 @@ const DEFAULT_TTL: Duration = Duration::from_secs(30);
 pub(super) struct Job {
     pub(super) name: Name,
     pub(super) schedule: Schedule,
-    /// Whether `CRON_TZ` names its zone.
-    pub(super) has_zone: bool,
     /// How long after its tick a run may still start.
     pub(super) start_within: Option<Duration>,
     /// The flags of its `run`, with the schedule.

@@ -51,6 +51,9 @@ fn mistakes_are_refused_with_their_causes() {
     assert_has(&env.expect(&format!("unset LEASEHOLD_STORE; HOME=$PWD {RUN}"), 64, ""), "LEASEHOLD_STORE");
     env.expect(&format!("sed -i /CRON_TZ/d crontab; TZ=UTC {RUN}"), 0, "ran\n");
     assert_has(&env.expect(&format!("TZ=Asia/Tokyo {RUN}"), 64, ""), "Asia/Tokyo");
+    let stale = format!("sed -i s/@yearly/@hourly/ crontab; TZ=UTC {RUN}");
+    assert_has(&env.expect(&stale, 64, ""), "nothing was run");
+    env.expect("$L jobs --json | grep -c @yearly", 0, "1\n");
 }
 
 #[test]

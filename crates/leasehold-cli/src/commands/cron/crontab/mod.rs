@@ -314,7 +314,6 @@ impl<'a> Reader<'a> {
         self.jobs.push(Job {
             name,
             schedule,
-            has_zone: self.zone.is_some(),
             start_within,
             flags,
             command,
