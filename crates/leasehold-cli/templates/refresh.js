@@ -18,7 +18,8 @@ function isInUse(node) {
 function update(old, fresh) {
   if (old.isEqualNode(fresh)) return;
   if (old.nodeType !== Node.ELEMENT_NODE) {
-    if (!isInUse(old)) old.data = fresh.data;
+    if (isInUse(old)) old.parentElement.classList.add("gone");
+    else old.data = fresh.data;
     return;
   }
   for (const name of old.getAttributeNames()) if (!fresh.hasAttribute(name)) old.removeAttribute(name);

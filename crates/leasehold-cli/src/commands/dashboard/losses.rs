@@ -11,26 +11,47 @@ use super::snapshot::Snapshot;
 
 /// A job that was retired never runs again, so the warning needs an end.
 const SHOWN_FOR: Duration = Duration::from_hours(24);
+/// A history this short has dropped no run.
+const FEW_RUNS: usize = 9;
 
-/// The jobs whose histories have vanished, and that have not run since, with the time of the loss.
+/// The jobs whose histories have vanished, and whose state is still in doubt.
 #[derive(Default)]
-pub(super) struct Losses(BTreeMap<Name, Instant>);
+pub(super) struct Losses(BTreeMap<Name, Loss>);
+
+struct Loss {
+    noticed: Instant,
+    /// How much longer its pause would have lasted.
+    pause: Duration,
+}
 
 impl Losses {
     pub(super) fn compare(&mut self, before: &Snapshot, now: &Snapshot) {
         let jobs: BTreeMap<_, _> = now.jobs.jobs.iter().map(|job| (&job.name, job)).collect();
         let damaged: BTreeSet<_> = now.jobs.damaged.iter().map(|job| &job.name).collect();
-        let has_run = |name: &Name| jobs.get(name).is_some_and(|job| !job.history.runs().is_empty());
-        self.0.retain(|name, since| !has_run(name) && now.began.since(*since) < SHOWN_FOR);
+        let is_listed = |name: &Name| jobs.contains_key(name) || damaged.contains(name);
 
-        let known = before.jobs.jobs.iter().filter(|job| has_past(job) && !damaged.contains(&job.name));
-        let is_gone = |old: &&JobStatus| jobs.get(&old.name).is_none_or(|new| has_lost_past(old, new));
-        let gone: Vec<_> = known.clone().filter(is_gone).collect();
+        let readable = before.jobs.jobs.iter().filter(|job| job.pause.is_some() || has_run(job));
+        let readable = readable.map(|job| (&job.name, Some(job)));
+        let known: Vec<_> = readable.chain(before.jobs.damaged.iter().map(|job| (&job.name, None))).collect();
+        let is_gone = |(name, old): &&(&Name, Option<&JobStatus>)| {
+            !is_listed(name) || old.zip(jobs.get(name)).is_some_and(|(old, new)| has_lost_runs(old, new))
+        };
+        let gone: Vec<_> = known.iter().filter(is_gone).collect();
         // That is what `jobs forget` looks like, and the expiry of a job that is no longer called.
-        let is_retired = matches!(gone[..], [only] if !jobs.contains_key(&only.name)) && known.count() > 1;
-        if !is_retired {
-            self.0.extend(gone.into_iter().map(|job| (job.name.clone(), now.began)));
+        let is_retired = matches!(gone[..], [(name, _)] if !is_listed(name)) && known.len() > 1;
+        for (name, old) in gone.into_iter().filter(|_| !is_retired) {
+            let pause =
+                old.and_then(|old| old.pause.as_ref()?.until.duration_since(old.history.read_at()).ok());
+            self.0.insert((*name).clone(), Loss { noticed: now.began, pause: pause.unwrap_or_default() });
         }
+
+        self.0.retain(|name, loss| {
+            let (job, age) = (jobs.get(name), now.began.since(loss.noticed));
+            let is_paused = job.is_some_and(|job| job.pause.is_some());
+            // A run shows whether the job fails, but only a new pause replaces a lost one.
+            let lacks_pause = age < loss.pause && !is_paused;
+            age < SHOWN_FOR && (lacks_pause || !is_paused && !job.is_some_and(|job| has_run(job)))
+        });
     }
 
     pub(super) fn count(&self) -> usize {
@@ -38,11 +59,13 @@ impl Losses {
     }
 }
 
-fn has_past(job: &JobStatus) -> bool {
-    job.pause.is_some() || !job.history.runs().is_empty()
+fn has_run(job: &JobStatus) -> bool {
+    !job.history.runs().is_empty()
 }
 
-/// A scheduler can declare a job again before the next read.
-fn has_lost_past(old: &JobStatus, new: &JobStatus) -> bool {
-    !old.history.runs().is_empty() && new.history.runs().is_empty()
+/// A scheduler can declare a job again, and even run it, before the next read.
+fn has_lost_runs(old: &JobStatus, new: &JobStatus) -> bool {
+    let (old, new) = (old.history.runs(), new.history.runs());
+    new.len() <= old.len().min(FEW_RUNS)
+        && old.first().is_some_and(|last| new.iter().all(|run| run.token != last.token))
 }

@@ -120,9 +120,9 @@ impl<'a> Detail<'a> {
         // A run is stopped instead, or another host would repeat it.
         let holders = || self.lock.into_iter().flat_map(LockView::holders).filter(|_| !is_running);
         let listens = holders().any(|holder| ProcessInfo::holder(holder).listens == Some(true));
-        let token = holders()
-            .filter(|holder| notes::describe_break(holder).is_none())
-            .find_map(|holder| holder.token);
+        // Of several holders, only the operator knows which is stuck.
+        let only = holders().next().filter(|_| holders().count() == 1);
+        let token = only.filter(|it| notes::describe_break(it).is_none()).and_then(|holder| holder.token);
         let breaking = token.map_or_default(|token| format!("break --expect-token {token} --reason stuck"));
         let all = [
             (is_job && !is_paused, "Pause it on all hosts", "jobs pause --for 2h --reason maintenance"),

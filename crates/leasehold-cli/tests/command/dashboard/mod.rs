@@ -88,14 +88,16 @@ fn every_command_that_a_page_offers_works_in_its_state() {
     let listening = env.hold_listed(&["held", "--on-ask", "release"]);
     let running = env.start(&["--record"], "echo up; exec sleep 300");
     env.exits(0, ["acquire", "--ttl", "10m", "deaf"]);
+    env.expect("for reader in 1 2; do $L acquire --shared --ttl 10m read; done >/dev/null", 0, "");
     let dashboard = Dashboard::start(&env);
-    dashboard.awaits("/", &["<bdi>deaf"]);
+    dashboard.awaits("/", &["<bdi>deaf", "2 readers"]);
     for (name, expected) in [
         ("job", &["jobs pause", "show"][..]),
         ("idle", &["jobs resume", "show"]),
         ("x", &["jobs pause", "jobs stop", "show"]),
         ("held", &["ask", "break", "show"]),
         ("deaf", &["break", "show"]),
+        ("read", &["show"]),
     ] {
         let page = dashboard.get(&format!("/show?name={name}"));
         let offers = offers(&page);

@@ -35,6 +35,10 @@ async function selectionSurvives(page, url) {
   await refreshed(page);
   assert.equal(await selected(page), token);
   await picture(page, "lock");
+  await page.locator('td[data-label="For"]').selectText();
+  await page.locator('td.gone[data-label="For"]').waitFor();
+  await cell.selectText();
+  await page.locator("td.gone").waitFor({ state: "detached" });
   await end(holder);
   await page.getByText("no held lock of this name").waitFor();
   assert.equal(await selected(page), token);

@@ -3,6 +3,7 @@
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::servers::RedisServer;
+use rustix::process::Signal;
 
 use super::Dashboard;
 use crate::common::{Running, TestEnv};
@@ -104,6 +105,26 @@ fn lost_histories_are_reported_until_their_jobs_have_run() {
     dashboard.awaits("/", &["<h1>Failures may be missing", "<bdi>a<", "history of 2 jobs", warning]);
     env.expect("$L run --record a -- true && $L run --record b -- true", 0, "");
     assert!(!dashboard.awaits("/", &["<h1>No job is in trouble"]).contains(warning));
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn run_between_two_reads_hides_neither_a_lost_failure_nor_a_lost_pause() {
+    for (trouble, shown) in
+        [("$L run --record a -- false", "1 failed"), ("$L jobs pause b --for 2h", "1 paused")]
+    {
+        let server = RedisServer::start();
+        let env = TestEnv::with_store(server.url() + "?grace=off");
+        let run = "$L run --record b -- true";
+        env.expect(&format!("{run}; {run}; {trouble} >/dev/null; true"), 0, "");
+        let dashboard = Dashboard::start(&env);
+        dashboard.awaits("/", &[shown]);
+        dashboard.0.signal(Signal::STOP);
+        server.command(&["FLUSHALL"]);
+        env.expect(run, 0, "");
+        dashboard.0.signal(Signal::CONT);
+        dashboard.awaits("/", &["<h1>Failures may be missing", "<p>1 ok"]);
+    }
 }
 
 #[test]
