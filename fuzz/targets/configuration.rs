@@ -76,7 +76,7 @@ fn line(Configured { setting, values, .. }: &Configured) -> String {
     let quoted = |text: &str| serde_json::json!(text).to_string().replace('\x7f', "\\u007f");
     let value = match setting.kind {
         ValueKind::Text => quoted(&values[0]),
-        ValueKind::Number => values[0].clone(),
+        ValueKind::Number | ValueKind::Boolean => values[0].clone(),
         ValueKind::Pairs => {
             let pairs = values.iter().map(|pair| pair.split_once('=').expect("KEY=VALUE"));
             let pairs: Vec<_> =
