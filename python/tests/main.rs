@@ -70,7 +70,8 @@ fn on_rented_redis(name: &str) {
 
 #[test]
 fn scripts() {
-    on_rented_redis("scripts");
+    let evicting = Site::start(Kind::Rented);
+    pytest("scripts", &[("REDIS", evicting.url())]);
 }
 
 #[test]

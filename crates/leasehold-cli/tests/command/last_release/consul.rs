@@ -91,7 +91,8 @@ fn both_versions_write_one_form_of_notes_on_consul() {
         host.exits(0, "jobs pause daily --for 12h");
         forms_of_notes(&agent, prefix)
     });
-    assert_eq!(new.len(), 5, "{new:#?}");
+    // The job's five notes, and the time of the last sweep.
+    assert_eq!(new.len(), 6, "{new:#?}");
     assert_eq!(old, new);
 }
 

@@ -97,7 +97,7 @@ fn wait_together(first: &Host<'_>, second: &Host<'_>, mode: &str) {
 fn handle_passes_on(first: &Host<'_>, second: &Host<'_>) {
     let line = first.exits(0, "acquire --ttl 5m handed");
     let handle = line.rsplit('\t').next().unwrap();
-    second.exits(0, &format!("renew {handle}"));
+    second.exits(0, &format!("renew --ttl 5m {handle}"));
     first.exits(124, "run -n handed -- true");
     second.exits(0, &format!("release {handle}"));
     first.exits(0, "run -n handed -- true");
@@ -199,7 +199,7 @@ fn shares(kind: Kind) {
     };
     let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
     for programs in [[released.as_str(), LEASEHOLD], [LEASEHOLD, released.as_str()]] {
-        let site = Site::start(kind);
+        let site = Site::without_eviction(kind);
         let env = TestEnv::with_store(site.url());
         let [first, second] = programs.map(|program| Host { program, env: &env });
         let common = [
