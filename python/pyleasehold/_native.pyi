@@ -26,6 +26,7 @@ __all__ = [
     "flush_logs",
     "forward_logs",
     "has_entries",
+    "name_program",
     "offered",
     "queue_warning",
     "ring_for_errands",
