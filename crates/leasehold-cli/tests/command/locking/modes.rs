@@ -343,7 +343,7 @@ fn views_show_every_holder_and_the_modes_of_waiters() {
     terminal.type_line("$L top --interval 100ms");
     terminal.wait_for("2 readers");
     terminal.keys(&["/", "b", "o", "b", "Enter", "Enter"]);
-    for part in ["), exclusive", "), 1 of 4 permits", "  ann (", "  bob ("] {
+    for part in [") sh -c, exclusive", ") sh -c, 1 of 4 permits", "  ann (", "  bob ("] {
         terminal.wait_for(part);
     }
 
