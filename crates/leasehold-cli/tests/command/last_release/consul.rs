@@ -116,6 +116,9 @@ fn upgrade_and_roll_back(covers_every_node: bool) {
     let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
     let cluster = ConsulAgent::builder().acl().start_cluster();
     let server = &cluster.agents[0];
+    // A new cluster starts in the legacy mode of ACLs.
+    let has_policies = |agent: &ConsulAgent| agent.call("GET", "/v1/acl/policies", "").status == 200;
+    eventually("the servers accept policies", || cluster.agents.iter().all(has_policies));
     let web = server.start_client();
     let keys = r#"key_prefix "prefix/" { policy = "write" }"#;
     let sessions = if covers_every_node {
