@@ -108,8 +108,14 @@ def test_active_client_keeps_its_limits(fresh):
         incarnation = fresh.client.get("leasehold:restart").split()[0].decode()
         fresh.client.set("leasehold:restart", f"{incarnation} restarted {time.time() * 1000:.0f} 3600000")
         fresh.client.client_kill_filter(_type="normal")
-        with pytest.raises(pyleasehold.Unavailable):
-            locks.mutex("x", wait=2).acquire()
+
+        def has_reconnected():
+            # A request on the closed connection has an unknown outcome.
+            with pytest.raises((pyleasehold.Unavailable, pyleasehold.OutcomeUnknown)) as raised:
+                locks.mutex("first", wait=2).acquire()
+            return "grace period" in str(raised.value)
+
+        eventually(has_reconnected)
         for call in locks.mutex("x").try_acquire, lambda: asyncio.run(enter(locks.mutex("x", wait=0.2))):
             with pytest.raises(pyleasehold.Unavailable, match="grace period"):
                 call()
