@@ -76,11 +76,11 @@ fn job_keeps_its_data_when_the_agent_leaves() {
 #[test]
 fn durable_note_outlives_the_session_of_the_one_that_it_has_replaced() {
     on_one(start, async |consul, process| {
-        for keep in [secs(600), DAY * 30] {
-            process.locks.write_note("a", "k", &Record::default(), keep).await.unwrap();
-        }
+        // A brief note has a session, like any pause from 0.1.11.
+        process.locks.write_note("a", "leasehold-orders", &Record::default(), secs(600)).await.unwrap();
+        process.locks.pause_job("a", DAY * 30, "").await.unwrap();
         consul.end_all_sessions();
-        assert!(process.locks.note("a", "k").await.unwrap().is_some());
+        assert!(process.locks.resume_job("a").await.unwrap());
     });
 }
 
