@@ -42,8 +42,8 @@ pub(crate) use self::{
     guardian_handle::{GuardianHandle, start_error},
     program::{command_for, exec, find as find_program, os_string, shell},
     signals::{
-        Signals, die_if_interrupted, exit_on_signal_as_init, is_termination, name as signal_name,
-        number as signal_number, survive_file_size_limit, suspend_job,
+        Signals, block_signals, die_if_interrupted, exit_on_signal_as_init, is_termination,
+        name as signal_name, number as signal_number, survive_file_size_limit, suspend_job,
     },
     system::{
         check_system_calls, enclosing_runners, identity, is_ancestor, open_descriptor, own_identity,

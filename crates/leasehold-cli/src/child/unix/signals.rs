@@ -76,6 +76,12 @@ pub(crate) fn survive_file_size_limit() {
     let _ = Signals::subscribe(&[nix::sys::signal::SIGXFSZ]);
 }
 
+/// Leaves all signals to other threads. The threads that this one starts do the same.
+pub(crate) fn block_signals() {
+    // It fails only for an invalid argument.
+    let _ = SigSet::all().thread_block();
+}
+
 /// Stops ignoring SIGCHLD, which makes the kernel discard the exit status of every child. An exec resets the handler,
 /// so the helpers and the command get the default action.
 pub(super) fn keep_exit_statuses() {

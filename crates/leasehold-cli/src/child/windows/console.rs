@@ -92,6 +92,9 @@ pub(crate) fn exit_on_signal_as_init() -> io::Result<()> {
 /// A console has no job control.
 pub(crate) fn suspend_job() {}
 
+/// Threads have no signal masks.
+pub(crate) fn block_signals() {}
+
 /// There is no such limit.
 pub(crate) fn survive_file_size_limit() {}
 

@@ -18,9 +18,9 @@ use crate::output::log;
 
 pub(crate) use self::{
     console::{
-        Signals, TerminalSettings, close_output, die_if_interrupted, exit_on_signal_as_init, is_ancestor,
-        is_termination, open_descriptor, release_stdio, run_front, signal_name, signal_number, start_holder,
-        survive_file_size_limit, suspend_job, terminate,
+        Signals, TerminalSettings, block_signals, close_output, die_if_interrupted, exit_on_signal_as_init,
+        is_ancestor, is_termination, open_descriptor, release_stdio, run_front, signal_name, signal_number,
+        start_holder, survive_file_size_limit, suspend_job, terminate,
     },
     cron::{CallHandle, Requests, capture_output, has_writer, is_user, reap_children},
     guardian_handle::{GuardianHandle, start_error},

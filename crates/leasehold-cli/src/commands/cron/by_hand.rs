@@ -16,7 +16,7 @@ use crate::inspect::connect;
 use crate::output::log;
 use crate::output::shell::quoted;
 use crate::output::text::{self, escaped};
-use crate::runtime::block_on;
+use crate::runtime::block_on_before_front;
 
 const MAX_LISTED: usize = 100;
 
@@ -41,7 +41,7 @@ pub(super) fn run(
     let mut args = run_arguments(name, &flags, &job.command, &mut variables)?;
     args.once.fails_if_paused = true;
     if context.is_none() {
-        block_on(check_schedule(store, job))??;
+        block_on_before_front(check_schedule(store, job))??;
         log(&format!(
             "calling {} as {}, in {} and with your environment, which can differ from the cron runner's",
             job.name,

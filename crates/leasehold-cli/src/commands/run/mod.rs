@@ -24,7 +24,7 @@ use crate::exit::{self, ExitStatus, Failure};
 use crate::lock::nested::reenter;
 use crate::lock::reporter::Reporter;
 use crate::output::{finish, log, print, text};
-use crate::runtime::block_on;
+use crate::runtime::{block_on, block_on_before_front};
 
 /// `context` is set if this process is the runner behind a front.
 pub(crate) fn run(
@@ -44,7 +44,7 @@ pub(crate) fn run(
     }
     if plan.args.reentrant
         && context.is_none()
-        && let Some(variables) = block_on(reenter(store, &plan.lock))??
+        && let Some(variables) = block_on_before_front(reenter(store, &plan.lock))??
     {
         Reporter::new(&plan.lock, plan.args.json).warn_about(&plan.lock);
         let mut command = child::command_for(&plan.command);

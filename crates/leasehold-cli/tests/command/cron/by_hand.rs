@@ -63,6 +63,22 @@ fn job_runs_once_on_a_terminal() {
     env.expect(&format!("script -qec '{RUN}' /dev/null | grep -c calling; cat ran"), 0, "1\neu\n");
 }
 
+/// Both read the store before they start the runner.
+#[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+#[cfg_attr(not(leasehold_posix), ignore = "needs script")]
+fn signal_is_forwarded_on_a_terminal_by_this_and_by_a_reentrant_run() {
+    let env = with_job("", "exec bash job");
+    let job = "trap 'exit 7' USR1; kill -USR1 $FRONT; for _ in {1..300}; do sleep 0.1; done";
+    std::fs::write(env.path("job"), job).unwrap();
+    std::fs::write(env.path("front"), "FRONT=$$ exec $L \"$@\"").unwrap();
+    for call in
+        ["bash front cron crontab --run report", "$L run x -- bash front run --reentrant y -- bash job"]
+    {
+        env.expect(&format!("script -qec '{call}' /dev/null >/dev/null"), 7, "");
+    }
+}
+
 #[test]
 #[ignore = "needs redis"]
 fn tick_of_the_runner_is_neither_joined_nor_repeated() {

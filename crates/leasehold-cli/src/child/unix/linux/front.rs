@@ -44,7 +44,7 @@ struct RunnerConfig {
 }
 
 /// Starts the runner with the user's arguments and forwards signals to it until it exits. `None` without a
-/// controlling terminal, where this process can be the runner.
+/// controlling terminal, where this process can be the runner. Any other thread must block all signals.
 pub(crate) fn run_front(
     argv: &[OsString],
     policy: StopPolicy,
