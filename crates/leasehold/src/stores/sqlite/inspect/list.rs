@@ -118,15 +118,17 @@ impl Reader<'_> {
 
     /// The next rows with a hold whose names begin with `prefix` and come after `after`.
     fn chunk(&self, prefix: &[u8], after: &[u8]) -> Result<Vec<LockRow>> {
+        // SQLite seeks by only one lower bound. With two, each chunk would step over all earlier ones.
+        let start = [after, &[0]].concat().max(prefix.to_vec());
         match successor(prefix) {
-            Some(end) => self.read("AND name < ?3", (prefix, after, end)),
-            None => self.read("", (prefix, after)),
+            Some(end) => self.read("AND name < ?2", (start, end)),
+            None => self.read("", (start,)),
         }
     }
 
     fn read(&self, bound: &str, values: impl Params) -> Result<Vec<LockRow>> {
         let sql = format!(
-            "SELECT {LOCK_COLUMNS} FROM locks WHERE name >= ?1 AND name > ?2 {bound} AND claim IS NOT NULL \
+            "SELECT {LOCK_COLUMNS} FROM locks WHERE name >= ?1 {bound} AND claim IS NOT NULL \
              ORDER BY name LIMIT {CHUNK}"
         );
         query_all(self.database.connection()?, &sql, values, LockRow::read)
