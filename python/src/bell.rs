@@ -1,14 +1,17 @@
 //! Tells an event loop which calls to poll, without the GIL.
 
 use std::io;
+use std::pin::Pin;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
-use std::task::{Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use leasehold::internal::process;
 use pyo3::prelude::*;
 
-use self::socket::Socket;
+pub(crate) use self::socket::Socket;
 use crate::process::locked;
+use crate::sockets::Sockets;
 
 /// How long `wait` blocks at most, so that its thread notices a closed loop.
 const MAX_WAIT: Duration = Duration::from_millis(500);
@@ -16,12 +19,11 @@ const MAX_WAIT: Duration = Duration::from_millis(500);
 #[cfg(unix)]
 mod socket {
     use std::io::{self, Read as _, Write as _};
-    use std::os::fd::AsRawFd as _;
     use std::os::unix::net::UnixStream;
 
     /// Readable from `set` until `clear`, which alternate.
     #[derive(Debug)]
-    pub(super) struct Socket(UnixStream, UnixStream);
+    pub(crate) struct Socket(UnixStream, UnixStream);
 
     impl Socket {
         pub(super) fn new() -> io::Result<Self> {
@@ -30,8 +32,14 @@ mod socket {
             Ok(Self(reader, writer))
         }
 
-        pub(super) fn descriptor(&self) -> i32 {
-            self.0.as_raw_fd()
+        #[cfg(target_os = "linux")]
+        pub(crate) fn reader(&self) -> &UnixStream {
+            &self.0
+        }
+
+        #[cfg(not(target_os = "linux"))]
+        pub(crate) fn descriptor(&self) -> i32 {
+            std::os::fd::AsRawFd::as_raw_fd(&self.0)
         }
 
         pub(super) fn set(&self) {
@@ -49,14 +57,14 @@ mod socket {
 mod socket {
     /// Without a descriptor, the loop has a thread that calls `wait`.
     #[derive(Debug)]
-    pub(super) enum Socket {}
+    pub(crate) enum Socket {}
 
     impl Socket {
         pub(super) fn new() -> std::io::Result<Self> {
             Err(std::io::ErrorKind::Unsupported.into())
         }
 
-        pub(super) fn descriptor(&self) -> i32 {
+        pub(crate) fn descriptor(&self) -> i32 {
             match *self {}
         }
 
@@ -70,11 +78,17 @@ mod socket {
     }
 }
 
+#[derive(Debug, Default)]
+struct Woken {
+    numbers: Vec<u64>,
+    /// Whether the loop is about to take the numbers, and so needs no further notice.
+    is_noticed: bool,
+}
+
 #[derive(Debug)]
 struct Shared {
-    woken: Mutex<Vec<u64>>,
+    woken: Mutex<Woken>,
     changed: Condvar,
-    /// Readable while `woken` is not empty.
     socket: Option<Socket>,
 }
 
@@ -84,8 +98,8 @@ impl Wake for Ringer {
     fn wake(self: Arc<Self>) {
         let Self(shared, call) = &*self;
         let mut woken = locked(&shared.woken);
-        woken.push(*call);
-        if woken.len() == 1 {
+        woken.numbers.push(*call);
+        if !std::mem::replace(&mut woken.is_noticed, true) {
             match &shared.socket {
                 Some(socket) => socket.set(),
                 None => shared.changed.notify_one(),
@@ -97,15 +111,28 @@ impl Wake for Ringer {
 /// Collects the numbers of the calls that were woken.
 #[pyclass(frozen, module = "pyleasehold._native")]
 #[derive(Debug)]
-pub(crate) struct Bell(Arc<Shared>, u32);
+pub(crate) struct Bell {
+    shared: Arc<Shared>,
+    sockets: Option<Sockets>,
+    process: u32,
+}
 
 impl Bell {
     pub(crate) fn waker(&self, call: u64) -> Waker {
-        Arc::new(Ringer(self.0.clone(), call)).into()
+        Arc::new(Ringer(self.shared.clone(), call)).into()
+    }
+
+    /// Polls a call that has a waker from this bell.
+    pub(crate) fn poll<F: Future + ?Sized>(&self, call: Pin<&mut F>, waker: &Waker) -> Poll<F::Output> {
+        let cx = &mut Context::from_waker(waker);
+        match &self.sockets {
+            Some(sockets) => sockets.poll(call, cx),
+            None => call.poll(cx),
+        }
     }
 
     pub(crate) fn downgrade(&self) -> WeakBell {
-        WeakBell(Arc::downgrade(&self.0))
+        WeakBell(Arc::downgrade(&self.shared))
     }
 }
 
@@ -124,33 +151,37 @@ impl Bell {
     #[new]
     fn new(with_socket: bool) -> io::Result<Self> {
         let socket = with_socket.then(Socket::new).transpose()?;
-        let shared = Shared { woken: Mutex::default(), changed: Condvar::new(), socket };
-        Ok(Self(Arc::new(shared), std::process::id()))
+        let sockets = socket.as_ref().map(Sockets::new).transpose()?;
+        let shared = Arc::new(Shared { woken: Mutex::default(), changed: Condvar::new(), socket });
+        Ok(Self { shared, sockets, process: process() })
     }
 
     /// The descriptor that is readable while there are numbers to take, or -1.
     fn fileno(&self) -> i32 {
-        self.0.socket.as_ref().map_or(-1, Socket::descriptor)
+        self.sockets.as_ref().map_or(-1, Sockets::descriptor)
     }
 
-    /// Takes the numbers. A forked child leaves them, and the socket, to its parent.
+    /// Takes the numbers. A forked child leaves them, and the sockets, to its parent.
     fn take(&self) -> Vec<u64> {
-        if self.1 != std::process::id() {
+        if self.process != process() {
             return Vec::new();
         }
-        let mut woken = locked(&self.0.woken);
-        if let Some(socket) = &self.0.socket {
+        let was_rung = std::mem::replace(&mut locked(&self.shared.woken).is_noticed, true);
+        if let Some(sockets) = &self.sockets {
+            sockets.wake_readers();
+        }
+        if let Some(socket) = self.shared.socket.as_ref().filter(|_| was_rung) {
             socket.clear();
         }
-        std::mem::take(&mut woken)
+        std::mem::take(&mut *locked(&self.shared.woken)).numbers
     }
 
     /// For a bell without a socket: waits briefly for numbers, and takes them.
     fn wait(&self, py: Python<'_>) -> Vec<u64> {
+        let Shared { woken, changed, .. } = &*self.shared;
         py.detach(|| {
-            let waited =
-                self.0.changed.wait_timeout_while(locked(&self.0.woken), MAX_WAIT, |it| it.is_empty());
-            std::mem::take(&mut *waited.unwrap_or_else(PoisonError::into_inner).0)
+            let waited = changed.wait_timeout_while(locked(woken), MAX_WAIT, |it| !it.is_noticed);
+            std::mem::take(&mut *waited.unwrap_or_else(PoisonError::into_inner).0).numbers
         })
     }
 }

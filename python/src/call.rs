@@ -1,7 +1,7 @@
 //! A future of the library, which Python blocks on or polls.
 
 use std::sync::Mutex;
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -92,7 +92,7 @@ impl Call {
         // Also after a grant, which is still released if a handler raises here.
         py.check_signals()?;
         if let Some(result) = result {
-            running.drop_spent();
+            drop(running);
             return Ok(Some((self.finish(py, result)?,)));
         }
         *locked(&self.0) = Some(running);
@@ -104,8 +104,8 @@ impl Call {
         let mut running = self.take(py)?;
         let Running { future, waker } = ours(py, &mut running)?;
         let waker = waker.get_or_insert_with(|| bell.waker(number));
-        if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(waker)) {
-            running.drop_spent();
+        if let Poll::Ready(result) = bell.poll(future.as_mut(), waker) {
+            drop(running);
             return Ok(Some((self.finish(py, result)?,)));
         }
         *locked(&self.0) = Some(running);

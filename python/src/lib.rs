@@ -14,6 +14,7 @@ mod logs;
 mod options;
 mod process;
 mod reports;
+mod sockets;
 mod store;
 mod waits;
 mod world;

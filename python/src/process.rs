@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
+use leasehold::internal::process;
 use leasehold::stores::sqlite::{Suspended, suspend_for_fork};
 use pyo3::prelude::*;
 
@@ -16,20 +17,15 @@ pub(crate) struct Owned<T> {
 
 impl<T> Owned<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { process: std::process::id(), value: Some(value) }
+        Self { process: process(), value: Some(value) }
     }
 
     fn is_ours(&self) -> bool {
-        self.process == std::process::id()
+        self.process == process()
     }
 
     pub(crate) fn get(&mut self) -> Option<&mut T> {
         if self.is_ours() { self.value.as_mut() } else { None }
-    }
-
-    /// Drops a value that owns nothing any more, which saves a system call.
-    pub(crate) fn drop_spent(mut self) {
-        self.value = None;
     }
 
     pub(crate) fn into_inner(mut self) -> Option<T> {
@@ -54,9 +50,9 @@ impl<T: Default> PerProcess<T> {
     }
 
     pub(crate) fn current(&self) -> &T {
-        let (process, value, forked) =
-            &**self.0.get_or_init(|| Box::new((std::process::id(), T::default(), Self::new())));
-        if *process == std::process::id() { value } else { forked.current() }
+        let (owner, value, forked) =
+            &**self.0.get_or_init(|| Box::new((process(), T::default(), Self::new())));
+        if *owner == process() { value } else { forked.current() }
     }
 }
 

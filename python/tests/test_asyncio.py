@@ -1,6 +1,7 @@
 """`async with`, on each kind of loop."""
 
 import asyncio
+import contextvars
 import gc
 import os
 import pickle
@@ -106,6 +107,29 @@ def test_end_of_the_lease_cancels_the_body_without_word_from_another_thread(
                 await asyncio.to_thread(held.extend, 2.2)
                 await forever()
         assert not bridge.lease_ends
+
+
+def test_loop_reads_replies_itself_and_each_task_keeps_its_context(locks, server, name, run):
+    """Direct sockets open after a few requests, and speak RESP2, unlike the connection of the library's thread."""
+    own = contextvars.ContextVar("own")
+
+    async def cycle(number):
+        own.set(number)
+        for _ in range(100):
+            async with locks.mutex(f"{name}-{number}"):
+                assert own.get() == number
+            assert own.get() == number
+
+    @run
+    async def _():
+        before = {it["id"] for it in server.client_list()}
+        await cycle(0)
+        while sys.platform == "linux" and not isinstance(asyncio.get_running_loop(), LoopWithoutReaders):
+            new = [it for it in server.client_list() if it["id"] not in before]
+            if any(it.get("resp", "2") == "2" and it["cmd"] == "evalsha" for it in new):
+                break
+            await cycle(0)
+        await asyncio.gather(*map(cycle, range(4)))
 
 
 def test_task_that_lost_a_shared_mutex_does_not_release_the_next_hold(locks, server, name, run):

@@ -26,7 +26,7 @@ const WITHOUT_IO_ADVICE: &str = "this tokio runtime has no I/O, so tokio panicke
 /// What can wake the current caller.
 #[derive(Debug)]
 pub(crate) enum Reactor {
-    /// Its thread, which is blocked in [`poller::block_on`].
+    /// Its thread, which is blocked or runs an event loop. See [`poller::poll_with_sockets`].
     Thread,
     /// The `watcher` reports to a task of the `caller`, which is often the same runtime.
     Runtime { watcher: Handle, caller: Id },
