@@ -445,6 +445,39 @@ fn inspect_reports_current_holders() {
 }
 
 #[test]
+fn pages_of_a_listing_share_a_read_of_the_index_but_a_new_listing_does_not() {
+    let (server, store) = fresh();
+    let reads = || {
+        let stats: String = cmd(&mut server.raw(), &[b"INFO", b"commandstats"]);
+        let (_, calls) = stats.split_once("cmdstat_zrangebyscore:calls=").unwrap();
+        calls.split(',').next().unwrap().parse::<u32>().unwrap()
+    };
+    block_on(async {
+        let add = async |name: &str| store.renew(&[hold(&store, &claim(name)).await]).await;
+        let page = async |after| store.inspect(&Query::Prefix { prefix: Vec::new(), after, limit: 1 }).await;
+        let mut names: Vec<_> = (10..50).map(|number| format!("n{number}")).collect();
+        for name in &names {
+            add(name).await;
+        }
+        assert!(page(None).await.unwrap().next.is_some());
+        names.insert(0, "late".into());
+        add("late").await;
+
+        let (before, began, mut seen, mut after) = (reads(), clock::now(), Vec::new(), None);
+        while seen.is_empty() || after.is_some() {
+            let found = page(after).await.unwrap();
+            seen.push(found.items[0].name.to_string());
+            after = found.next;
+        }
+        assert_eq!(seen, names);
+        assert!(
+            u64::from(reads() - before) <= 2 * (1 + clock::now().since(began).as_secs()),
+            "each read has two"
+        );
+    });
+}
+
+#[test]
 fn all_keys_of_a_lock_hash_to_the_same_cluster_slot() {
     let server = Server::start(&["--cluster-enabled", "yes"]);
     let mut raw = server.raw();

@@ -18,11 +18,12 @@ use crate::stores::redis::format::keys::{Keys, batches_by_slot};
 use crate::stores::redis::format::reply;
 use crate::stores::redis::format::script::{self, ScriptRef};
 use crate::stores::redis::format::values::{LockValue, parse_member, parse_token, parse_waiter};
+use crate::stores::redis::state::listing::Names;
 use crate::types::{
     ClaimId, Escaped, FencingToken, Holder, LockView, NOTE_PREFIX, Name, Page, Query, Result, Ticket,
 };
 
-/// Locks per page. Each page reads the whole index, so large pages are cheaper.
+/// Locks per page.
 pub(crate) const MAX_PAGE: usize = 2_500;
 /// Locks per command, so that it blocks the server for a few milliseconds at most.
 const INSPECT_BATCH: usize = 625;
@@ -114,22 +115,19 @@ pub(crate) async fn indexed(
     after: Option<&Name>,
     limit: usize,
 ) -> Result<BTreeSet<Name>> {
-    let found = if prefix.starts_with(NOTE_PREFIX) {
-        scan_notes(client).await?
-    } else {
-        read_index(client, index, false).await?
-    };
-    let mut names = BTreeSet::new();
     // Any program can write to the index, so its entries are checked.
-    for name in found.into_iter().filter_map(Name::stored) {
-        if name.is_listed_under(prefix) && after.is_none_or(|after| *after < name) {
-            names.insert(name);
-            if names.len() > limit.saturating_add(1) {
-                names.pop_last();
-            }
-        }
+    let matching = |found: Vec<Vec<u8>>| -> BTreeSet<Name> {
+        let names = found.into_iter().filter_map(Name::stored);
+        names.filter(|name| name.is_listed_under(prefix) && after.is_none_or(|after| after < name)).collect()
+    };
+    if prefix.starts_with(NOTE_PREFIX) {
+        return Ok(matching(scan_notes(client).await?).into_iter().take(limit.saturating_add(1)).collect());
     }
-    Ok(names)
+    let names = match client.listing.resume(index, prefix, after) {
+        Some(names) => names,
+        None => Names::new(index, prefix, after, matching(read_index(client, index, false).await?)),
+    };
+    Ok(client.listing.page(names, limit))
 }
 
 /// The names of all notes on this server. Notes are never renewed, so the index does not have them.

@@ -1,6 +1,7 @@
-//! Tracks this process's waiters, its recent releases and the identity of its server.
+//! Tracks this process's waiters, its recent releases, its unfinished listing and the identity of its server.
 
 pub(super) mod identity;
+pub(super) mod listing;
 pub(super) mod partition;
 mod recent_releases;
 pub(super) mod replicas;
