@@ -32,6 +32,7 @@ pub enum Version {
 #[derive(Clone, Debug, Default)]
 pub struct Builder {
     version: Version,
+    program: Option<PathBuf>,
     args: Vec<String>,
     threads: Option<u8>,
     tls: bool,
@@ -43,6 +44,13 @@ impl Builder {
     #[must_use]
     pub fn version(mut self, version: Version) -> Self {
         self.version = version;
+        self
+    }
+
+    /// Runs this program instead of that of the version.
+    #[must_use]
+    pub fn program(mut self, program: PathBuf) -> Self {
+        self.program = Some(program);
         self
     }
 
@@ -129,7 +137,7 @@ impl Builder {
                 .map(|(number, (client, peer, metrics)): (usize, _)| EtcdServer {
                     place: places[number].clone(),
                     builder: self.clone(),
-                    program: program.clone(),
+                    program: self.program.as_ref().unwrap_or(&program).clone(),
                     number,
                     folder: process::temp_dir("etcd"),
                     authority: authority.clone(),

@@ -40,6 +40,7 @@ enum Tls {
 #[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct Builder {
     place: Place,
+    program: Option<PathBuf>,
     persistent: bool,
     pub(super) acl: bool,
     tls: Tls,
@@ -51,6 +52,13 @@ pub struct Builder {
 }
 
 impl Builder {
+    /// Runs this program instead of `consul`.
+    #[must_use]
+    pub fn program(mut self, program: PathBuf) -> Self {
+        self.program = Some(program);
+        self
+    }
+
     /// Stores data on disk, so that it survives a [`restart`](ConsulAgent::restart).
     #[must_use]
     pub fn persistent(mut self) -> Self {
@@ -287,7 +295,8 @@ impl ConsulAgent {
         let errors = log.try_clone().expect("the log handle can be cloned");
         let conf = self.file("agent.json");
         let dev = (!self.builder.persistent && !self.builder.is_client).then_some("-dev");
-        let process = self.builder.place.start(&program().to_string_lossy(), |command: &mut Command| {
+        let program = self.builder.program.clone().unwrap_or_else(program);
+        let process = self.builder.place.start(&program.to_string_lossy(), |command: &mut Command| {
             command.arg("agent").args(dev).arg("-config-file").arg(conf);
             command.stdin(Stdio::null()).stdout(log).stderr(errors);
         });

@@ -2,6 +2,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod clock_jumps;
 mod consul_sessions;
 mod etcd_leaders;
 mod history;

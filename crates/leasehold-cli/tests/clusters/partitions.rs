@@ -228,3 +228,22 @@ fn holder_goes_on_without_its_replica_while_another_shard_fails_over() {
     lab.hosts[1].power_off();
     work_for(&job, secs(35));
 }
+
+#[test]
+#[ignore = "needs redis, namespaces"]
+fn holder_that_is_cut_off_from_a_single_server_or_a_ring_stops_before_its_rival_starts() {
+    let Some(net) = Network::isolated() else { return };
+    let (hosts, near, far) = (net.hosts("redis", 2), net.host("near"), net.host("far"));
+    let servers: Vec<_> = hosts.iter().map(|host| RedisServer::builder().on(host).start()).collect();
+    let urls = [servers[0].url(), format!("ring:?node={}&node={}", servers[0].url(), servers[1].url())];
+    let locks = [(&urls[0], "single"), (&urls[1], "ring")];
+    let holders = locks.map(|(url, name)| Job::start(&near, url, &["--ttl=15s", name]));
+    holders.iter().for_each(Job::wait_until_working);
+    let _partition = net.cut([&near], &hosts);
+    let rivals = locks.map(|(url, name)| Job::start(&far, url, &["-w", "3m", name]));
+    for (holder, rival) in holders.iter().zip(&rivals) {
+        rival.wait_until_working();
+        assert_eq!(holder.wait(PATIENCE), 123);
+        assert_eq!(overlap(holder, rival), Duration::ZERO);
+    }
+}

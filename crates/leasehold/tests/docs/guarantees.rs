@@ -129,7 +129,7 @@ fn cells(row: &str) -> Vec<&str> {
 }
 
 #[test]
-fn every_promise_of_safety_has_a_test_or_the_manual_admits_none() {
+fn every_promise_of_safety_has_a_test() {
     let page = read("crates/leasehold/tests/guarantees.md");
     let tested: Vec<_> = page.lines().filter(|line| line.starts_with("| ")).skip(1).map(cells).collect();
     let failures = cells(PAGES[0].lines().find(|line| line.starts_with("| store | server down")).unwrap());
@@ -141,17 +141,7 @@ fn every_promise_of_safety_has_a_test_or_the_manual_admits_none() {
             assert!(!is_promise || tested.iter().any(covers), "no test is named for {store}: {failure}");
         }
     }
-    let manual = read("docs/reference/how-tested.md");
-    for row in tested {
-        if row[2] == "none" {
-            let admits =
-                |text: &str| [row[0], row[1], "<!-- untested -->"].iter().all(|it| text.contains(it));
-            let mut passages = manual.split("\n\n").flat_map(|paragraph| paragraph.split("\n- "));
-            assert!(passages.any(|it| admits(&it.replace('\n', " "))), "the manual does not admit {row:?}");
-        } else {
-            for name in row[2].split(", ") {
-                assert!(is_test(name.trim_matches('`')), "there is no test {name}");
-            }
-        }
+    for name in tested.iter().flat_map(|row| row[2].split(", ")) {
+        assert!(is_test(name.trim_matches('`')), "there is no test {name}");
     }
 }

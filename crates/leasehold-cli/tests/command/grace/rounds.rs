@@ -156,6 +156,34 @@ impl Forgetful for Cluster {
     }
 }
 
+/// The master comes back empty, too soon for a failover.
+struct Restarting<S>(S);
+
+impl Forgetful for Restarting<Deployment> {
+    fn prepare(options: &str) -> (Self, String) {
+        let (site, url) = Deployment::prepare(options);
+        (Self(site), url)
+    }
+
+    fn crash(&mut self, outage: Duration) {
+        let master = self.0.master();
+        self.0.servers[master].crash(outage);
+    }
+}
+
+impl Forgetful for Restarting<Cluster> {
+    fn prepare(options: &str) -> (Self, String) {
+        let (site, url) = Cluster::prepare(options);
+        (Self(site), url)
+    }
+
+    fn crash(&mut self, outage: Duration) {
+        let home = self.0.home("0");
+        self.0.nodes[home].crash(outage);
+        self.0.wait_until_ok();
+    }
+}
+
 struct StaleStandby {
     primary: PostgresServer,
     standby: PostgresServer,
@@ -387,6 +415,18 @@ mod by_default {
     #[ignore = "takes minutes: scripts/test grace"]
     fn twenty_empty_restarts() {
         jobs_survive::<RedisServer>(DEFAULT, 20);
+    }
+
+    #[test]
+    #[ignore = "takes minutes: scripts/test grace"]
+    fn five_empty_restarts_of_a_sentinel_master() {
+        jobs_survive::<Restarting<Deployment>>(DEFAULT, 5);
+    }
+
+    #[test]
+    #[ignore = "takes minutes: scripts/test grace"]
+    fn five_empty_restarts_of_a_cluster_master() {
+        jobs_survive::<Restarting<Cluster>>(DEFAULT, 5);
     }
 
     #[test]
