@@ -25,7 +25,7 @@ from .scenarios import COMMANDS, SCENARIOS
 CLIENTS = list(dict.fromkeys([*LIBRARIES, *COMMANDS]))
 FAILURES = (BenchError, SubprocessError, OSError)
 # The features of the Rust client that a scenario needs.
-FEATURES = {"sqlite": "sqlite", "overload-sqlite": "sqlite"}
+FEATURES = {"sqlite": "sqlite", "overload-sqlite": "sqlite", "faults": "postgres", "features": "features"}
 # These need PostgreSQL, and no other store in the Rust client.
 GRACE = {"grace", "one-shot", "reclaim"}
 # These need `Guard::spawn`, and the Rust client's feature `handlers`.
@@ -177,7 +177,7 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
         if name not in ("command", *POSTGRES)
         for client in plan[name]
     }
-    needed.update(plan.get("command", []), plan.get("one-shot", []))
+    needed.update(plan.get("command", []), plan.get("one-shot", []), plan.get("features", []))
     if any("etcd" in name or name in ("overload-distant", "peers", "stuck") for name in plan):
         needed.add("etcdctl")
     features = [FEATURES[name] for name in plan if name in FEATURES] + stores(plan)

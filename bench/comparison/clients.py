@@ -42,6 +42,10 @@ PROGRAMS: dict[str, Command] = {
     "java": ["java", "-cp", JAVA_CLASSES, "Client"],
     "node": ["node", SOURCES / "node/client.js"],
     "python": [HOME / "python/bin/python", SOURCES / "python/client.py"],
+    # These variants have programs of their own. A JVM that does little work starts sooner with these options.
+    "java:faults": ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", JAVA_CLASSES, "Faults"],
+    "python:faults": [HOME / "python/bin/python", SOURCES / "python/faults.py"],
+    "python:features": [HOME / "python/bin/python", SOURCES / "python/features.py"],
 }
 
 
@@ -53,12 +57,15 @@ def library_of(name: str) -> str:
 class Client(Process):
     """One process that uses one library. It serves one request at a time."""
 
-    def __init__(self, name: str, urls: list[str], ttl: int = 30, variant: str = "") -> None:
+    def __init__(
+        self, name: str, urls: list[str], ttl: int = 30, variant: str = "", wrapper: Command = ()
+    ) -> None:
         library, _, commit = name.partition("@")
         self.library = LIBRARIES[library]
-        program = [client_of(commit)] if commit else PROGRAMS[self.library.language]
+        language = self.library.language
+        program = [client_of(commit)] if commit else PROGRAMS.get(language + variant, PROGRAMS[language])
         env = ENVIRONMENT | {"NODE_PATH": str(HOME / "node/node_modules")}
-        super().__init__([*program, library + variant, str(ttl), *urls], piped=True, env=env)
+        super().__init__([*wrapper, *program, library + variant, str(ttl), *urls], piped=True, env=env)
 
     def send(self, *words: str | float) -> None:
         assert self.child.stdin

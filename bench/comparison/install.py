@@ -127,7 +127,7 @@ def java() -> Versions:
     manifest = SOURCES / "java/pom.xml"
     copy = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
     install_once(manifest, HOME / "java", ["rm", "-rf", "target"], ["mvn", "--batch-mode", "--quiet", copy])
-    run("javac", "-proc:none", "-cp", JAVA_CLASSES, "-d", HOME / "java", SOURCES / "java/Client.java")
+    run("javac", "-proc:none", "-cp", JAVA_CLASSES, "-d", HOME / "java", *SOURCES.glob("java/*.java"))
     redisson = re.findall(r"redisson</artifactId>\s*<version>(.*)<", manifest.read_text())[0]
     return {"Java": output("java", "--version").split()[1], "Redisson": redisson}
 

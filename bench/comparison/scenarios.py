@@ -7,7 +7,21 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
-from . import aged, consul, distances, durable, grace, handlers, measure, modes, overload, peers, quorum
+from . import (
+    aged,
+    consul,
+    distances,
+    durable,
+    faults,
+    features,
+    grace,
+    handlers,
+    measure,
+    modes,
+    overload,
+    peers,
+    quorum,
+)
 from .clients import LIBRARIES, Client, library_of
 from .install import TARGET
 from .processes import TIMEOUT, BenchError, output, wait_until_idle
@@ -342,6 +356,8 @@ SCENARIOS = {
     "grace": Scenario("Free locks with a grace period", "store, workers", grace.free, OURS, 21, 0.15),
     "one-shot": Scenario("Running `true` beside earlier commits", "store", grace.one_shot, OURS, 101, 0.02),
     "reclaim": Scenario("Reclaims in the default grace period", "store, locks", grace.reclaim, OURS, 3, 1),
+    "faults": Scenario("Faults", "fault", faults.compare, faults.CLIENTS, 20, 1),
+    "features": Scenario("Each feature", "store, feature", features.compare, (*OURS, PYTHON[0]), 5, 0.04),
     "postgres": Scenario("PostgreSQL", "tasks", postgres, OURS, 3, 1),
     "durable": Scenario(
         "Free locks with durable commits", "case", durable.free, (*OURS, *durable.PEERS), 5, 0.3

@@ -4,6 +4,7 @@ import statistics
 from collections.abc import Iterator
 from itertools import groupby
 
+from . import faults, features
 from .handlers import RUN, SPAWN
 from .overload import RUSH_RATE
 from .results import (
@@ -135,6 +136,34 @@ def median_rows(heading: str, cases: dict[str, Case]) -> Iterator[Row]:
             yield row
 
 
+def fault_rows(heading: str, cases: dict[str, Case]) -> Iterator[Row]:
+    def seconds(values: list[float]) -> str:
+        return f"{statistics.median(values):.1f} (at most {max(values):.1f})" if values else "0"
+
+    for label, case in cases.items():
+        for client, trials in case.items():
+            overlaps = [trial[faults.OVERLAP] for trial in trials if trial[faults.OVERLAP]]
+            yield {
+                heading: label,
+                "client": client,
+                "trials with two holders": f"{len(overlaps)} of {len(trials)}",
+                faults.OVERLAP: seconds(overlaps),
+                **{it: str(sum(trial[it] for trial in trials)) for it in (faults.HELD, faults.KEPT)},
+                faults.OUTAGE: seconds([trial[faults.OUTAGE] for trial in trials]),
+            }
+
+
+def feature_rows(heading: str, cases: dict[str, Case]) -> Iterator[Row]:
+    """The milliseconds at the usual size, and at ten times that."""
+    for label, case in cases.items():
+        yield {heading: label} | {
+            interface: " / ".join(number(median(case[interface], size)) for size in features.SIZES)
+            if interface in case
+            else ""
+            for interface in features.INTERFACES
+        }
+
+
 def exponent_rows(heading: str, cases: dict[str, Case], metrics: tuple[str, ...]) -> Iterator[Row]:
     for client, sizes in by_size(cases).items():
         fitted = {f"exponent of {metric}": spread(exponents(sizes, metric)) for metric in metrics}
@@ -214,7 +243,8 @@ def report(results: Results) -> str:
     ]
     for name, cases in results.scenarios.items():
         scenario = SCENARIOS[name]
-        blocks += [f"## {scenario.title}", *tables(median_rows(scenario.case_heading, cases))]
+        rows = {"faults": fault_rows, "features": feature_rows}.get(name, median_rows)
+        blocks += [f"## {scenario.title}", *tables(rows(scenario.case_heading, cases))]
         if name in FITTED:
             blocks += tables(exponent_rows(scenario.case_heading, cases, FITTED[name]))
     if summary := [

@@ -134,9 +134,14 @@ func (s *session) reply(request []string) any {
 }
 
 func main() {
-	s := session{lock: libraries[os.Args[1]](os.Args[3:], seconds(os.Args[2]))}
+	var reply func(request []string) any
+	if urls, ttl := os.Args[3:], seconds(os.Args[2]); os.Args[1] == "redsync:faults" {
+		reply = faults(urls, ttl)
+	} else {
+		reply = (&session{lock: libraries[os.Args[1]](urls, ttl)}).reply
+	}
 	input, output := bufio.NewScanner(os.Stdin), json.NewEncoder(os.Stdout)
 	for input.Scan() {
-		check(output.Encode(s.reply(strings.Fields(input.Text()))))
+		check(output.Encode(reply(strings.Fields(input.Text()))))
 	}
 }

@@ -5,6 +5,9 @@
 mod arrivals;
 mod blocking;
 mod cycles;
+mod faults;
+#[cfg(feature = "features")]
+mod features;
 #[cfg(feature = "handlers")]
 mod handlers;
 mod libraries;
@@ -34,6 +37,9 @@ fn main() {
     let (ttl, urls) = (seconds(&arguments[1]), &arguments[2..]);
     let runtime = match mode {
         "blocking" => return blocking::serve(library, &urls[0], ttl),
+        "faults" => return faults::serve(library, &urls[0], ttl),
+        #[cfg(feature = "features")]
+        "features" => return features::serve(&urls[0]),
         #[cfg(feature = "handlers")]
         "spawn" | "run" | "handler" => return handlers::serve(library, mode, urls, ttl),
         "current-thread" => Builder::new_current_thread().enable_all().build().unwrap(),
