@@ -11,6 +11,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import Any, TypeVar
 
@@ -33,31 +34,9 @@ def cancel_for_loss(task: asyncio.Task[Any], message: str) -> bool:
     return task.cancel(message)
 
 
-class _Wakeup(asyncio.Future[None]):
-    """What a task awaits between two polls of its call."""
-
-    _resume: tuple[Callable[[Any], object], contextvars.Context] | None = None
-
-    def add_done_callback(
-        self, fn: Callable[[Any], object], /, *, context: contextvars.Context | None = None
-    ) -> None:
-        if context is not None:
-            self._resume = fn, context
-        super().add_done_callback(fn, context=context)
-
-    def __call__(self) -> None:
-        if not self.done():
-            self.set_result(None)
-
-    def resume(self) -> None:
-        """Runs the task at once, which saves a turn of the loop. Only a callback of the loop may call this, last."""
-        # In debug mode, the loop's warning about a slow step must name the task.
-        if self.done() or self._resume is None or self.get_loop().get_debug():
-            return self()
-        (step, context), self._resume = self._resume, None
-        self.remove_done_callback(step)
-        self.set_result(None)
-        context.run(step, self)
+def _wake(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
 
 
 class Bridge:
@@ -84,11 +63,7 @@ class Bridge:
             threading.Thread(target=self._relay, args=[weakref.ref(loop)], daemon=True).start()
 
     def _read(self) -> None:
-        numbers = self.bell.take()
-        if len(numbers) == 1 and isinstance(only := self.callbacks.get(numbers[0]), _Wakeup):
-            only.resume()
-        else:
-            self._notify(numbers)
+        self._notify(self.bell.take())
 
     def _relay(self, reference: weakref.ref[asyncio.AbstractEventLoop]) -> None:
         while True:
@@ -155,17 +130,14 @@ class Bridge:
                 break
         return numbers
 
-    def _wakeup(self, number: int) -> _Wakeup:
-        wakeup = self.callbacks[number] = _Wakeup()
-        return wakeup
-
     async def wait(self, call: _native.Call[_T]) -> _T:
         """Polls in the caller's task, so that a cancellation cannot come between a grant and its receiver."""
         number = next(self.numbers)
         try:
             while (done := call.poll(self.bell, number)) is None:
-                # Not in a variable: it refers to the task, whose exception may keep this frame.
-                await self._wakeup(number)
+                woken = asyncio.get_running_loop().create_future()
+                self.callbacks[number] = partial(_wake, woken)
+                await woken
             return done[0]
         finally:
             call.cancel()
