@@ -69,7 +69,12 @@ pub(crate) enum Readiness {
 
 impl Readiness {
     pub(crate) fn new(socket: OwnedFd) -> Self {
-        Self::System(Descriptor { socket: Arc::new(socket), registration: None, process: super::process() })
+        Self::System(Descriptor {
+            socket: Arc::new(socket),
+            registration: None,
+            has_new_request: false,
+            process: super::process(),
+        })
     }
 
     pub(crate) fn of(stream: &TcpStream) -> io::Result<Self> {
@@ -90,6 +95,13 @@ impl Readiness {
         match self {
             Self::System(descriptor) => descriptor.attach(reactor),
             Self::Simulated(_) => true,
+        }
+    }
+
+    /// Notes that a request has been written, so that the socket will become readable.
+    pub(crate) fn expect_reply(&mut self) {
+        if let Self::System(descriptor) = self {
+            descriptor.has_new_request = true;
         }
     }
 
@@ -116,6 +128,8 @@ impl Readiness {
 pub(crate) struct Descriptor {
     socket: Arc<OwnedFd>,
     registration: Option<(Id, AsyncFd<Arc<OwnedFd>>)>,
+    /// Whether a request has been written since the last poll.
+    has_new_request: bool,
     process: u32,
 }
 
@@ -147,8 +161,10 @@ impl Descriptor {
         fallback: &Handle,
         mut read: impl FnMut() -> Option<T>,
     ) -> Poll<(T, bool)> {
+        let has_new_request = std::mem::take(&mut self.has_new_request);
         if poller::is_polling() {
-            let Some(result) = read() else {
+            // Each request suspends its caller. Otherwise a task whose server answers at once would starve its event loop.
+            let Some(result) = (!has_new_request).then(read).flatten() else {
                 poller::watch(&self.socket, cx.waker());
                 return Poll::Pending;
             };
@@ -215,6 +231,21 @@ mod tests {
             work.as_mut().poll(cx)
         })));
         polls
+    }
+
+    #[tokio::test]
+    async fn event_loop_gets_a_turn_even_if_the_reply_is_already_there() {
+        let mut readiness = Readiness::new(UnixStream::pair().unwrap().0.into());
+        readiness.expect_reply();
+        let mut reading = pin!(poll_fn(|cx| readiness.poll_read(cx, &Handle::current(), || Some(()))));
+        let polls = [(); 2].map(|()| {
+            let (polled, watches) = poller::poll_with_sockets(
+                reading.as_mut(),
+                &mut Context::from_waker(std::task::Waker::noop()),
+            );
+            (polled.is_ready(), watches.len())
+        });
+        assert_eq!(polls, [(false, 1), (true, 0)]);
     }
 
     #[tokio::test]

@@ -39,6 +39,10 @@ impl Readiness {
         match self.0 {}
     }
 
+    pub(crate) fn expect_reply(&mut self) {
+        match self.0 {}
+    }
+
     pub(crate) fn poll_read<T>(
         &mut self,
         _: &mut Context<'_>,

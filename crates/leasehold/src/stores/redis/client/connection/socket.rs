@@ -72,6 +72,7 @@ impl Socket {
 
     /// The commands must fit into the send buffer.
     pub(super) fn write(&mut self, commands: &[u8]) -> RedisResult<()> {
+        self.readiness.expect_reply();
         let stream = self.reader.stream.get_mut();
         Ok(stream.write_all(commands).and_then(|()| stream.flush())?)
     }
