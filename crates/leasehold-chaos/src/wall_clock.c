@@ -2,6 +2,7 @@
  * The monotonic clock is not affected, as with a real clock step.
  * libfaketime is not an option: it and redis-server's jemalloc call each other recursively at start-up. */
 #define _GNU_SOURCE
+#include <elf.h>
 #include <fcntl.h>
 #include <stdint.h>
 #include <stdlib.h>
@@ -45,4 +46,33 @@ time_t time(time_t *out) {
     clock_gettime(CLOCK_REALTIME, &precise);
     if (out) *out = precise.tv_sec;
     return precise.tv_sec;
+}
+
+/* Go bypasses libc, and calls the kernel's vDSO. If $WALL_CLOCK_VDSO names this library, Go is told that a plain
+ * mapping of that file is the vDSO. Nothing in that copy is relocated, so it finds clock_gettime in the page below it. */
+typedef int (*reader)(clockid_t, struct timespec *);
+enum { BELOW = 65536, IMAGE = 65536 };
+extern char __ehdr_start[] __attribute__((visibility("hidden")));
+
+int __vdso_clock_gettime(clockid_t clock, struct timespec *now) {
+    return (*(reader *)((uintptr_t)__ehdr_start - BELOW))(clock, now);
+}
+
+/* Its name on Arm. */
+int __kernel_clock_gettime(clockid_t, struct timespec *) __attribute__((alias("__vdso_clock_gettime")));
+
+__attribute__((constructor)) static void replace_vdso(int count, char **arguments, char **environment) {
+    (void)count, (void)arguments;
+    const char *path = getenv("WALL_CLOCK_VDSO");
+    if (!path) return;
+    int file = open(path, O_RDONLY | O_CLOEXEC);
+    char *pages = mmap(NULL, BELOW + IMAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (pages == MAP_FAILED) abort();
+    if (mmap(pages + BELOW, IMAGE, PROT_READ | PROT_EXEC, MAP_PRIVATE | MAP_FIXED, file, 0) == MAP_FAILED) abort();
+    close(file);
+    *(reader *)pages = clock_gettime;
+    /* The auxiliary vector follows the environment. */
+    while (*environment++) {}
+    for (Elf64_auxv_t *entry = (Elf64_auxv_t *)environment; entry->a_type != AT_NULL; entry++)
+        if (entry->a_type == AT_SYSINFO_EHDR) entry->a_un.a_val = (uintptr_t)(pages + BELOW);
 }

@@ -6,7 +6,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::process::{is_installed, tool};
+use crate::process::tool;
+
+/// Go looks these functions up by their versions.
+const VDSO_VERSIONS: &str = "LINUX_2.6 { __vdso_clock_gettime; }; LINUX_2.6.39 { __kernel_clock_gettime; };";
 
 /// An adjustable wall clock. Its offset is initially zero.
 #[derive(Debug)]
@@ -20,9 +23,11 @@ impl WallClock {
     pub fn new(folder: &Path) -> Self {
         std::fs::write(folder.join("wall_clock.c"), include_str!("wall_clock.c"))
             .and_then(|()| std::fs::write(folder.join("wall_clock.offset"), 0_i64.to_ne_bytes()))
+            .and_then(|()| std::fs::write(folder.join("wall_clock.map"), VDSO_VERSIONS))
             .expect("the temporary directory is writable");
         let compiler = Command::new("cc")
             .args(["-shared", "-fPIC", "-O2", "-fno-builtin", "-o", "wall_clock.so", "wall_clock.c"])
+            .arg("-Wl,--version-script=wall_clock.map")
             .current_dir(folder)
             .output();
         let compiler =
@@ -43,19 +48,16 @@ impl WallClock {
         command.env("WALL_CLOCK_OFFSET", self.folder.join("wall_clock.offset"));
     }
 
-    /// Returns a script that runs a server from `scripts/fetch-server` with this clock, even if it is written in Go.
-    ///
-    /// Go reads the clock without libc. Under QEMU it makes a system call for that, which QEMU passes to its own libc.
+    /// Returns a script that runs one of the tests' servers with this clock. It must be a dynamically linked Go program.
     #[must_use]
     #[track_caller]
-    pub fn emulating(&self, server: &str) -> PathBuf {
-        let qemu = format!("qemu-{}", std::env::consts::ARCH);
-        assert!(is_installed(&qemu), "{qemu} is not installed: apt-get install -y qemu-user");
+    pub fn for_go(&self, server: &str) -> PathBuf {
         let (folder, path) = (self.folder.display(), self.folder.join(server));
-        let variables =
-            format!("LD_PRELOAD={folder}/wall_clock.so WALL_CLOCK_OFFSET={folder}/wall_clock.offset");
-        let script = std::fs::read_to_string(tool(server)).expect("the server is started by a script");
-        let script = script.replacen("\nexec ", &format!("\nexec env {variables} {qemu} -U LD_PRELOAD "), 1);
+        let script = format!(
+            "#!/bin/sh\nexport LD_PRELOAD='{folder}/wall_clock.so' WALL_CLOCK_OFFSET='{folder}/wall_clock.offset'\n\
+             WALL_CLOCK_VDSO=$LD_PRELOAD exec '{}' \"$@\"\n",
+            tool(server).display()
+        );
         std::fs::write(&path, script)
             .and_then(|()| std::fs::set_permissions(&path, Permissions::from_mode(0o755)))
             .expect("the temporary directory is writable");

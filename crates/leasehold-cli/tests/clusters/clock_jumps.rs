@@ -40,21 +40,21 @@ fn leases_ignore_jumps(net: &Network, clock: &WallClock, url: &str, port: u16) {
 }
 
 #[test]
-#[ignore = "emulates the server: scripts/test clusters"]
+#[ignore = "preloads a library: scripts/test clusters"]
 fn on_etcd() {
     let Some(net) = Network::isolated() else { return };
     let folder = tempfile::tempdir().unwrap();
     let clock = WallClock::new(folder.path());
-    let server = EtcdServer::builder().program(clock.emulating("etcd-3.5")).start();
+    let server = EtcdServer::builder().program(clock.for_go("etcd-3.5")).start();
     leases_ignore_jumps(&net, &clock, &server.url(), server.port());
 }
 
 #[test]
-#[ignore = "emulates the server: scripts/test clusters"]
+#[ignore = "preloads a library: scripts/test clusters"]
 fn on_consul() {
     let Some(net) = Network::isolated() else { return };
     let folder = tempfile::tempdir().unwrap();
     let clock = WallClock::new(folder.path());
-    let agent = ConsulAgent::builder().program(clock.emulating("consul")).start();
+    let agent = ConsulAgent::builder().program(clock.for_go("consul")).start();
     leases_ignore_jumps(&net, &clock, &agent.url(), agent.port());
 }
