@@ -1,5 +1,6 @@
 """Results as Markdown."""
 
+import math
 import statistics
 from collections.abc import Iterator
 from itertools import groupby
@@ -141,7 +142,9 @@ def fault_rows(heading: str, cases: dict[str, Case]) -> Iterator[Row]:
         return f"{statistics.median(values):.1f} (at most {max(values):.1f})" if values else "0"
 
     for label, case in cases.items():
-        for client, trials in case.items():
+        for client, rounds in case.items():
+            # A rival that got no lock at all proves nothing.
+            trials = [trial for trial in rounds if trial[faults.OVERLAP] or trial[faults.OUTAGE] < math.inf]
             overlaps = [trial[faults.OVERLAP] for trial in trials if trial[faults.OVERLAP]]
             yield {
                 heading: label,
