@@ -157,7 +157,7 @@ fn reclaims_share_statements() {
 }
 
 #[test]
-#[ignore = "needs an idle machine: scripts/test grace"]
+#[ignore = "fails on a busy machine: scripts/test grace"]
 fn ten_thousand_locks_are_back_within_the_period() {
     let primary = PostgresServer::start();
     let front = Proxy::start_postgres(primary.port());
