@@ -81,7 +81,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
 const EXEMPT_KINDS: [&str; 3] = ["console", "rust", "text"];
 
 /// Starts the guides' server with its default grace period still due.
-const FRESH: &str = "FRESH=yes rented_redis";
+const FRESH: &str = "FRESH=yes ";
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -205,11 +205,8 @@ fn guides_print_the_same_with_a_grace() {
         let mut text =
             read(&page).replace("sqlite:/home/me/.local/state/leasehold/locks.db", "redis://127.0.0.1:6379");
         if !text.contains(STORE) {
-            text = text.replacen(
-                "<!-- before",
-                &format!("<!-- before\nredis_at 127.0.0.1 6379 --appendonly yes\n{STORE}"),
-                1,
-            );
+            let on_redis = format!("redis_at 127.0.0.1 6379 --appendonly yes\n{STORE}");
+            text = text.replacen("export LEASEHOLD_STORE=sqlite:", &on_redis, 1);
         }
         // The first lock waits out the grace. The rest of the line may export more.
         let text = text.replace(STORE, &format!("{STORE}?grace=30s; leasehold run test -- true; export"));
@@ -220,7 +217,9 @@ fn guides_print_the_same_with_a_grace() {
 
 fn prints_the_same_on_a_fresh_server(guide: &str) {
     let page = format!("docs/guides/{guide}.md");
-    let text = read(&page).replace("rented_redis", FRESH);
+    let text = ["rented_redis", "redis_at"]
+        .iter()
+        .fold(read(&page), |text, start| text.replace(&format!("\n{start}"), &format!("\n{FRESH}{start}")));
     assert!(text.contains(FRESH), "{page}");
     assert_eq!(run_page(&page, &text).0, [""; 0]);
 }
