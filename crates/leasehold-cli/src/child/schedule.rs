@@ -86,6 +86,7 @@ impl StopSchedule {
         matches!(self.phase, Phase::Running | Phase::AwaitingChildren | Phase::ShuttingDown { .. })
     }
 
+    #[cfg_attr(windows, allow(dead_code, reason = "SIGTERM ends the whole job at once"))]
     pub(crate) fn is_shutting_down(&self) -> bool {
         matches!(self.phase, Phase::ShuttingDown { .. })
     }
