@@ -53,6 +53,11 @@ impl Lab {
         job
     }
 
+    fn show(&self, name: &str) -> serde_json::Value {
+        let output = leasehold(&self.near, &self.url).args(["show", "--json", name]).output().unwrap();
+        serde_json::from_slice(&output.stdout).unwrap_or_default()
+    }
+
     /// Cuts off this many of the servers' hosts, together with the near client.
     fn cut(&self, count: usize) -> Fault {
         let (near, far) = self.hosts.split_at(count);
@@ -64,7 +69,9 @@ impl Lab {
     fn split(&self, count: usize, ttl: &str, during: impl FnOnce()) -> String {
         let (older, first) = (self.hold(OLDER, ttl), self.hold(FIRST, ttl));
         let newer = Job::start(&self.near, &self.url, &["--ttl", ttl, "-w", "3m", FIRST, "--and", NEWER]);
-        within(PATIENCE, "the newer job waits", || newer.stderr().contains("held by"));
+        // It takes both locks for an instant before it queues. A replica that missed only the release would keep that lease.
+        within(PATIENCE, "the newer job waits", || self.show(FIRST)["waiters"] == 1);
+        within(PATIENCE, "it has released its other lock", || self.show(NEWER)["held"] == false);
         let _partition = self.cut(count);
         // On a slow machine, the master may already refuse the newer job.
         first.finish();
