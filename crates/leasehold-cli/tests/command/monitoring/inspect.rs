@@ -243,14 +243,15 @@ fn wait_survives_an_outage_but_check_fails() {
     let polls = || server.cli(&["INFO", "commandstats"]).contains("cmdstat_zcard");
     eventually("the command polls", polls);
     server.kill9();
+    // A live holder would reclaim its lock after the restart.
+    holding.signal(Signal::KILL);
+    holding.finish();
     expect_line(&mut waiting, "still waiting");
     env.exits(125, ["check", "x", "--token", "1"]);
     env.exits(125, ["wait", "x", "--free"]);
     // The server restarts without its data, so the lock is free.
     server.restart();
     assert_eq!(waiting.wait().unwrap().code(), Some(0));
-    holding.signal(Signal::KILL);
-    holding.finish();
 }
 
 #[test]

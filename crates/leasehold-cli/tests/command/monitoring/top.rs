@@ -200,6 +200,9 @@ fn top_survives_an_outage() {
     terminal.type_line("$L top --interval 100ms");
     terminal.wait_for("1 held");
     server.kill9();
+    // A live holder would reclaim its lock after the restart.
+    holding.signal(Signal::KILL);
+    holding.finish();
     let port = server.port().to_string();
     // The error appears in the last row, and the last known locks stay listed.
     let screen = terminal.wait_until("the error is shown", |screen| {
@@ -213,8 +216,6 @@ fn top_survives_an_outage() {
     terminal.keys(&["q"]);
     terminal.wait_until("the shell is back", |screen| !screen.contains("no Leasehold locks found"));
     terminal.wait_for_prompt();
-    holding.signal(Signal::KILL);
-    holding.finish();
     // An outage at start-up is an error.
     server.kill9();
     terminal.type_line("$L top; echo code $?");

@@ -170,6 +170,9 @@ fn outage_and_recovery_are_reported_once() {
     let mut watching = Watcher::start(&env, &[]);
     watching.next("held");
     server.kill9();
+    // A live holder would reclaim its lock after the restart.
+    holding.signal(Signal::KILL);
+    holding.finish();
     let away = watching.next("unreachable");
     assert!(away["error"].as_str().unwrap().contains(&server.port().to_string()), "{away}");
     // An outage at start-up is an error.
@@ -184,8 +187,6 @@ fn outage_and_recovery_are_reported_once() {
     assert!(watching.next("back")["away_ms"].is_u64());
     // The server restarted without its data.
     assert_eq!(watching.next("ended")["name"], "x");
-    holding.signal(Signal::KILL);
-    holding.finish();
     watching.interrupt();
     assert_eq!(watching.finish(), None);
 }
