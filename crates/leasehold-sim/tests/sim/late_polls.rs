@@ -2,11 +2,15 @@
 
 use futures_util::FutureExt as _;
 use leasehold::Mode;
-use leasehold::clock::sleep;
+use leasehold::clock::{now, sleep};
+use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scripted;
 use leasehold_sim::stores::STORES;
+use leasehold_sim::stores::redis::Redis;
+
+use crate::claims::on;
 
 /// Polls `work` a few times, with enough time for a reply in between.
 async fn poll_briefly<T>(work: &mut (impl Future<Output = T> + Unpin), polls: usize) -> Option<T> {
@@ -56,4 +60,25 @@ fn reader_that_is_not_polled_holds_up_no_other_reader() {
             calls.await;
         });
     }
+}
+
+/// A direct socket is also read on a timer, whose wake-ups must not keep postponing the limit.
+#[test]
+fn caller_on_a_busy_thread_gives_up_on_a_silent_redis_near_its_limit() {
+    scripted(async {
+        let redis = Redis::start();
+        on(add(redis.clone()), async move |process| {
+            for _ in 0..20 {
+                process.locks.mutex("a").lock().await.unwrap().unlock().await.unwrap();
+            }
+            redis.servers()[0].pause(secs(5));
+            let (mutex, start) = (process.locks.mutex("b"), now());
+            let mut call = Box::pin(mutex.lock_for(ms(200)));
+            while (&mut call).now_or_never().is_none() {
+                sleep(ms(50)).await;
+                assert!(now().since(start) < ms(500));
+            }
+        })
+        .await;
+    });
 }

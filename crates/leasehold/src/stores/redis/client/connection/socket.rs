@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use crate::clock::readiness::Readiness;
 use crate::clock::{self, Instant};
 
-/// How often the socket is read without an event, in case the caller's runtime is blocked or has shut down.
+/// How soon the socket is read without an event, in case the caller's runtime is blocked or has shut down.
 const READ_INTERVAL: Duration = Duration::from_millis(10);
 /// A busy runtime misses an event now and then, but not this many in a row.
 const MAX_MISSED_EVENTS: u32 = 8;
@@ -94,16 +94,21 @@ impl Socket {
 }
 
 /// Polls for a reply on every wake-up, and on a timer whose time `poll` gets. Returns `None` at the deadline.
+///
+/// The timer's interval grows with the wait. A caller's time limit leaves out its delay after each wake-up, so a
+/// steady timer on a busy thread would keep postponing the limit.
 pub(super) async fn poll_until<T>(
     deadline: Instant,
     mut poll: impl FnMut(&mut Context<'_>, Instant) -> Poll<T>,
 ) -> Option<T> {
+    let (start, mut waited) = (clock::now(), Duration::ZERO);
     loop {
-        let timer = deadline.min(clock::now().plus(READ_INTERVAL));
+        let timer = deadline.min(start.plus(waited + waited.max(READ_INTERVAL)));
         let reply = clock::timeout_at(timer, poll_fn(|cx| poll(cx, timer))).await;
         if reply.is_some() || timer == deadline {
             return reply;
         }
+        waited = clock::now().since(start);
     }
 }
 
