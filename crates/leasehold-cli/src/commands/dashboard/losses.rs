@@ -47,7 +47,8 @@ impl Losses {
 
         self.0.retain(|name, loss| {
             let (job, age) = (jobs.get(name), now.began.since(loss.noticed));
-            let is_paused = job.is_some_and(|job| job.pause.is_some());
+            // Pauses are read before histories, so the read that notices a loss can still have the lost pause.
+            let is_paused = !age.is_zero() && job.is_some_and(|job| job.pause.is_some());
             // A run shows whether the job fails, but only a new pause replaces a lost one.
             let lacks_pause = age < loss.pause && !is_paused;
             age < SHOWN_FOR && (lacks_pause || !is_paused && !job.is_some_and(|job| has_run(job)))

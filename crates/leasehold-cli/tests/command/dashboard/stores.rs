@@ -1,7 +1,7 @@
 //! The dashboard and its store.
 
 use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::proxy::Proxy;
+use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
 
@@ -125,6 +125,24 @@ fn run_between_two_reads_hides_neither_a_lost_failure_nor_a_lost_pause() {
         dashboard.0.signal(Signal::CONT);
         dashboard.awaits("/", &["<h1>Failures may be missing", "<p>1 ok"]);
     }
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn pause_that_is_lost_in_the_middle_of_a_read_is_reported() {
+    let server = RedisServer::start();
+    let (env, proxy) = (TestEnv::with_store(server.url() + "?grace=off"), Proxy::start(server.port()));
+    let run = "$L run --record b -- true";
+    env.expect(&format!("{run}; $L jobs pause b --for 2h >/dev/null"), 0, "");
+    let reader = TestEnv::with_store(proxy.url() + "?timeout=20s");
+    let dashboard = Dashboard::start(&reader);
+    dashboard.awaits("/", &["1 paused"]);
+    let histories = proxy.inject(Fault::HoldRequest, |command| command.contains("once-history"));
+    histories.wait();
+    server.command(&["FLUSHALL"]);
+    env.expect(run, 0, "");
+    histories.release();
+    dashboard.awaits("/", &["<h1>Failures may be missing", "<p>1 ok"]);
 }
 
 #[test]
