@@ -2,7 +2,7 @@
 
 use super::rules::owing;
 use super::{Runner, marks, write_crontab};
-use crate::common::{TestEnv, eventually};
+use crate::common::{TestEnv, eventually, json_lines};
 use crate::stores::servers::assert_has;
 
 const RUN: &str = "$L cron crontab --run report";
@@ -93,4 +93,18 @@ fn tick_of_the_runner_is_neither_joined_nor_repeated() {
     runner.stop();
     assert_has(&env.expect(RUN, 0, ""), "already ran");
     assert_eq!(marks(env, "start").len(), 1);
+}
+
+/// A scheduled call within the window would wait for the next tick, and count as its run.
+#[test]
+#[ignore = "needs redis"]
+fn call_just_before_a_tick_is_for_the_previous_one() {
+    let calendar = owing(&["report"], "# leasehold: report\n@hourly sh job");
+    let env = &calendar.env;
+    calendar.go_to_second(2 * 3600 - 4);
+    env.expect(&format!("HOST=0 {RUN}"), 0, "");
+    let run = &json_lines(&env.exits(0, ["jobs", "history", "--json", "report"]).stdout)[0];
+    // The token is the store's time of the grant, which on a slow machine can be after the next tick.
+    let tick = marks(env, "start")[0].tick;
+    assert!(tick.as_microsecond() <= run["token"].as_i64().unwrap(), "{tick}: {run}");
 }

@@ -23,8 +23,12 @@ impl Calendar {
     }
 
     pub(crate) fn go_to(&self, minutes: i64) {
+        self.go_to_second(minutes * 60);
+    }
+
+    pub(crate) fn go_to_second(&self, second: i64) {
         let now = i64::try_from(clock::wall().as_micros()).unwrap();
-        self.server.set_clock_offset((42_000 * 1440 + minutes) * 60_000_000 - now);
+        self.server.set_clock_offset((42_000 * 86_400 + second) * 1_000_000 - now);
     }
 
     fn output(&self, code: i32, words: &[&str]) -> String {
