@@ -70,6 +70,7 @@ async function historyStaysInPlace(page, url) {
   await page.goto(`${url}show?name=report`);
   const row = (at) => page.locator("#history tr", { has: page.getByText(last.split("\n").at(at), { exact: true }) });
   await row(-1).waitFor();
+  await page.locator("#queue").waitFor({ state: "detached" });
   await row(8).evaluate((it) => it.scrollIntoView({ block: "center" }));
   const before = await topOf(row(8));
   const [run] = await start("run", "--record", "report", "-c", "echo up; exec sleep 600");
@@ -79,6 +80,7 @@ async function historyStaysInPlace(page, url) {
   await page.evaluate(() => scrollTo(0, 0));
   await picture(page, "job");
   await end(run);
+  await page.locator("#queue").waitFor({ state: "detached" });
 }
 
 /** The lowest contrast of any text in the sections, after their filters and opacity. */
@@ -109,7 +111,8 @@ async function outageLeavesThePageReadable(page, dashboard) {
   await page.route("**/show?*", (route) => route.abort());
   await check("The dashboard does not answer", "offline");
   await page.unrouteAll();
-  shell('store=${LEASEHOLD_STORE#sqlite:}; mkdir away; mv "$store"* away; mkdir "$store"');
+  // The dashboard would create a file that is missing, so it is replaced in one step.
+  shell('ln -s nowhere link; mv link "${LEASEHOLD_STORE#sqlite:}"');
   await check("The store cannot be read", "outage");
   await end(dashboard);
 }

@@ -10,14 +10,16 @@ const DAEMON: &str =
 
 #[test]
 fn stopped_work_is_a_failure_that_can_be_retried() {
-    for work in ["sleep 120 &", "echo | tee >(sleep 120) >/dev/null", "timeout 200 sleep 120 &"] {
+    for work in ["sh work &", "echo | tee >(sh work) >/dev/null", "timeout 200 sh work &"] {
         // macOS loses sight of a group whose parent has exited.
         if cfg!(leasehold_posix) && work.starts_with("timeout") {
             continue;
         }
         let env = TestEnv::new();
+        std::fs::write(env.path("work"), "echo $$ >pid; exec sleep 120").unwrap();
+        let started = "until [ -s pid ]; do :; done; while grep -qsvx sleep /proc/$(<pid)/comm; do :; done";
         let job = "$L run --once-per 1year --slot a";
-        let errors = env.expect(&format!("{job} x -- bash -c '{work}'"), 121, "");
+        let errors = env.expect(&format!("{job} x -- bash -c '{work}\n{started}'"), 121, "");
         for part in ["\"sleep\" (pid ", "--wait-for-children", "--leave-running", "--kill-leftovers"] {
             assert!(errors.contains(part), "{work}: {errors}");
         }
