@@ -45,9 +45,12 @@ fn scale_down_stops_locks_until_the_advice_is_followed() {
     });
     let advice = refusal.unwrap().advice().unwrap().to_owned();
     assert!(advice.contains("SENTINEL RESET") && advice.contains("grace=off"), "{advice}");
-    let found = warning(&url, "missing members").unwrap();
-    assert!(found.contains(&format!("replica {}", deployment.servers[1].address())), "{found}");
-    assert!(found.contains(&format!("sentinel {}", deployment.sentinels[2].address())), "{found}");
+    let replica = format!("replica {}", deployment.servers[1].address());
+    let sentinel = format!("sentinel {}", deployment.sentinels[2].address());
+    // The sentinel flags each member as down at another moment.
+    eventually("doctor names both", || {
+        warning(&url, "missing members").is_some_and(|it| it.contains(&replica) && it.contains(&sentinel))
+    });
 
     unlock(lock(&connect(&format!("{url}?grace=off")).mutex("b")));
     assert_eq!(deployment.sentinels[0].cli(&["SENTINEL", "RESET", "*"]), "1");
