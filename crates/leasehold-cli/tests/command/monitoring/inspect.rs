@@ -240,8 +240,15 @@ fn wait_survives_an_outage_but_check_fails() {
     let holding = env.start(&["--ttl", "60s"], "echo; exec sleep 100");
     let mut waiting = env.spawn(["wait", "x", "--free"]);
     // Only inspecting a lock reads the length of its queue.
-    let polls = || server.cli(&["INFO", "commandstats"]).contains("cmdstat_zcard");
-    eventually("the command polls", polls);
+    let polls = || {
+        let stats = server.cli(&["INFO", "commandstats"]);
+        stats.lines().find(|line| line.starts_with("cmdstat_zcard")).map(String::from)
+    };
+    // An outage is an error until the first read has its reply.
+    for _ in 0..3 {
+        let before = polls();
+        eventually("the command polls", || polls() != before);
+    }
     server.kill9();
     // A live holder would reclaim its lock after the restart.
     holding.signal(Signal::KILL);
