@@ -223,9 +223,7 @@ fn waiters_leave_a_frozen_master_after_failover() {
 fn manual_failover_keeps_the_lock_and_the_queue() {
     let cluster = Cluster::start();
     let name = cluster.name_at(2, "gives-way-");
-    // The waiters' places would lapse in a grace period, and a release right after it can then skip one.
-    let url = cluster.url() + "?grace=off";
-    let new = || connect(&url).mutex(&name).ttl(ms(6_000));
+    let new = || connect(&cluster.url()).mutex(&name).ttl(ms(6_000));
     let holder = lock(&new());
     let waiters: Vec<_> = (0..2).map(|_| Waiter::start(&new())).collect();
     // The old master becomes a replica without closing any connection.

@@ -1,15 +1,19 @@
 //! What people expect who come from another cron.
 
 use std::fs;
+use std::time::Duration;
 
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::within;
 use rustix::process::Signal;
 
 use super::rules::{declare, job, owing};
-use super::{Runner, SEVERAL_ROUNDS, marks, write_crontab};
+use super::{Runner, marks, write_crontab};
 use crate::common::{TestEnv, children, eventually, is_alive, text};
 use crate::manual::book;
+
+/// The runner reads the store every 20 seconds.
+const SEVERAL_ROUNDS: Duration = Duration::from_secs(90);
 
 /// The messages of `--check`.
 #[track_caller]

@@ -12,14 +12,10 @@ mod rules;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command};
-use std::time::Duration;
 
 use rustix::process::Signal;
 
 use crate::common::{TestEnv, eventually, send};
-
-/// The runner reads the store every 20 seconds.
-const SEVERAL_ROUNDS: Duration = Duration::from_secs(90);
 
 /// A job that notes its start and its end in `runs`, and works for as long as the file `hold` exists.
 const JOB: &str = r#"

@@ -10,7 +10,7 @@ use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::within;
 use rustix::process::Signal;
 
-use super::{Runner, SEVERAL_ROUNDS, marks, write_crontab};
+use super::{Runner, marks, write_crontab};
 use crate::common::{
     LEASEHOLD, TestEnv, children, closed_port, eventually, is_alive, json_lines, parse_json, parse_pid, send,
     state, text,
@@ -170,9 +170,7 @@ fn runner_in_another_zone_skips_only_the_job_whose_ticks_differ_and_says_so_at_e
     runner.awaits("hourly has succeeded");
     runner.awaits("CRON_TZ=UTC");
     calendar.go_to(24 * 60 + 61);
-    within(SEVERAL_ROUNDS, "the next tick is refused", || {
-        runner.log().matches("daily cannot be scheduled").count() == 2
-    });
+    eventually("the next tick is refused", || runner.log().matches("daily cannot be scheduled").count() == 2);
     runner.stop();
     assert!(marks(env, "start").iter().all(|mark| mark.name == "hourly"));
     assert_eq!(job(env, "daily")["schedule"], "@daily (UTC)");

@@ -70,10 +70,7 @@ fn wrapped_program_may_take_its_time_after_term_and_keeps_the_lock() {
         env.await_renewals(6);
         assert!(is_alive(pid) && !env.is_free(), "{saver}");
         fs::write(env.path("done"), "").unwrap();
-        let (code, output, errors) = run.finish();
-        assert_eq!((code, &*output), (Some(143), "saved\n"));
-        // A slow machine can delay a renewal of such a short lease.
-        assert!(errors.lines().all(|line| line.contains(" renewed")), "{errors}");
+        assert_eq!(run.finish(), (Some(143), "saved\n".into(), String::new()));
         assert_eq!([lines(&env, "terms"), lines(&env, "helper")], [usize::from(saver == "terms"), 0]);
     }
 }
