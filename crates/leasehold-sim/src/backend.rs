@@ -56,11 +56,6 @@ pub trait Backend: Debug {
         false
     }
 
-    /// Whether its locks are spread over several masters.
-    fn has_shards(&self) -> bool {
-        false
-    }
-
     /// Suffers one random fault, such as a restart or a failover, and returns when that is over.
     fn disturb(&self) -> LocalBoxFuture<'_, ()>;
 }

@@ -13,7 +13,8 @@ use super::holder::hold;
 use super::order::Place;
 use crate::backend::Layout;
 use crate::checks::{
-    Expectation, check_busy, check_claim_error, check_limited_claim_error, check_waited, was_undisturbed,
+    Asking, check_busy, check_claim_error, check_limited_claim_error, check_refusal, check_waited,
+    may_lack_a_seat, was_undisturbed,
 };
 use crate::machine::elapsed;
 use crate::plan::{Feature, Setting, Weather, plan};
@@ -86,7 +87,13 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
     let mutex = process.locks.mutex(name).mode(mode).options(options.clone());
     trace!("locks {name}: {style:?}, {mode:?}");
     let (one, began) = (|guard: Option<Guard>| Vec::from_iter(guard), elapsed());
-    let (limit, expectation) = (choose_limit(style), Expectation::new());
+    let limit = choose_limit(style);
+    let asking = match style {
+        Style::Set => Asking::begin(plan.names, mode),
+        Style::Nested => Asking::begin(plan.names, Mode::Exclusive),
+        Style::Campaign => Asking::begin(&[name], Mode::Exclusive),
+        _ => Asking::begin(&[name], mode),
+    };
     let outcome = match style {
         Style::Try => cancellable(mutex.try_lock()).await.map(|it| it.map(one)),
         Style::Limited => cancellable(mutex.lock_for(limit)).await.map(|it| it.map(one)),
@@ -101,18 +108,16 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         }
         Style::Nested => return nest(crowd, process, &options).await,
         Style::Hung => {
-            let mut call = async move { drop(mutex.max_hold(plan.ttl).lock().await) }.boxed_local();
+            let mut call = async move { drop((mutex.max_hold(plan.ttl).lock().await, asking)) }.boxed_local();
             if interrupted(&mut call).await.is_none() {
                 crowd.hang(call);
             }
             return false;
         }
     };
+    drop(asking);
     if matches!(&outcome, Some(Err(error)) if error.grace_left().is_some()) {
-        expectation.check_refusal();
-    }
-    if grace_wait.is_none() && matches!(style, Style::Try | Style::Limited) {
-        expectation.check_limit(if style == Style::Try { Duration::ZERO } else { limit }, &process.layout);
+        check_refusal(began);
     }
     match outcome {
         Some(Ok(guards)) if !guards.is_empty() => {
@@ -120,6 +125,9 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         }
         Some(Ok(_)) if is_free && style == Style::Try => {
             fail(Violation::FalseBusy, format!("{name} is free"));
+        }
+        Some(Ok(_)) if style == Style::Try && may_lack_a_seat(name, mode, began) => {
+            trace!("finds {name} busy with the calls of its process");
         }
         Some(Ok(_)) => {
             trace!("finds {name} busy");

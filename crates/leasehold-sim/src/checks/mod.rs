@@ -12,6 +12,7 @@ mod handles;
 mod leaks;
 mod periods;
 mod reclaims;
+mod seats;
 mod tokens;
 mod watched;
 
@@ -37,11 +38,12 @@ pub(crate) use leaks::{
     excuse_after_failover, has_leftovers, migrating_until, nothing_released_is_back, remaining_hold,
 };
 pub use leaks::{excuse_leftover, nothing_is_left};
-pub(crate) use periods::{
-    Expectation, claim_arrives, losing_all_traces, losing_record, marker_cached, period_reported,
-};
 pub use periods::{Start, new_incarnation};
+pub(crate) use periods::{
+    check_refusal, claim_arrives, losing_all_traces, losing_record, marker_cached, period_reported,
+};
 pub(crate) use reclaims::{check_notice, expose, exposing_holds_of, misleading};
+pub(crate) use seats::{Asking, may_lack_a_seat};
 pub use tokens::{losing_tokens, splitting};
 pub(crate) use watched::Watched;
 
@@ -55,6 +57,7 @@ pub(crate) fn reset() {
     handles::reset();
     leaks::reset();
     periods::reset();
+    seats::reset();
     reclaims::reset();
     tokens::reset();
 }

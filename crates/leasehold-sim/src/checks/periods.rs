@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::causes::hindrances;
 use super::{grace, reclaims};
-use crate::backend::{Layout, backends};
+use crate::backend::backends;
 use crate::machine::{Machine, elapsed};
 use crate::network;
 use crate::plan::{Setting, plan, setting_of};
@@ -24,8 +24,8 @@ pub enum Start {
     Empty,
     /// It has restarted with the record of an earlier process.
     Restart,
-    /// It has restarted from a file that names its earlier history, and so looks promoted.
-    RestartOfReplicated,
+    /// It has not replaced another server just now, but its past cannot be told from that.
+    LikePromotion,
     /// It has replaced this server.
     Promotion(Machine),
 }
@@ -62,7 +62,7 @@ impl Incarnation {
         match self.start {
             Start::Empty if plan().is_local => (ON_LOOPBACK, AFTER_RESTART),
             Start::Empty | Start::Restart => (AFTER_RESTART, AFTER_RESTART),
-            Start::RestartOfReplicated | Start::Promotion(_) => (AFTER_PROMOTION, AFTER_PROMOTION),
+            Start::LikePromotion | Start::Promotion(_) => (AFTER_PROMOTION, AFTER_PROMOTION),
         }
     }
 
@@ -77,8 +77,6 @@ struct State {
     current: BTreeMap<Machine, Incarnation>,
     /// By server: until when clients may be waiting for any of its periods.
     waits_end: BTreeMap<Machine, Duration>,
-    /// By process: when its store last answered a claim or was asked for a renewal.
-    activity: BTreeMap<Machine, Duration>,
 }
 
 thread_local! {
@@ -193,46 +191,12 @@ fn is_unhindered(node: usize, since: Duration) -> bool {
     hindrances(Machine::current(), node, since.saturating_sub(AFTER_PROMOTION * 2), elapsed()).is_empty()
 }
 
-pub(super) fn record_activity() {
-    STATE.with_borrow_mut(|state| state.activity.insert(Machine::current(), elapsed()));
-}
-
-/// What a call can expect of a period.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Expectation {
-    began: Duration,
-    is_active: bool,
-}
-
-impl Expectation {
-    /// For a call that begins now.
-    pub(crate) fn new() -> Self {
-        let last = STATE.with_borrow(|state| state.activity.get(&Machine::current()).copied());
-        Self { began: elapsed(), is_active: last.is_some_and(|at| elapsed() < at + secs(30)) }
-    }
-
-    /// Whether the call has met a default grace period, and no fault besides.
-    fn has_met_only_a_period(self) -> bool {
-        setting_of(Machine::current()) == Setting::Default
-            && grace::has_met_only_a_grace(self.began)
-            && (0..backends().len()).all(|node| is_unhindered(node, self.began))
-    }
-
-    /// Fails if a period has failed the call of a process that has never been served.
-    pub(crate) fn check_refusal(self) {
-        let is_new = STATE.with_borrow(|state| !state.activity.contains_key(&Machine::current()));
-        if is_new && self.has_met_only_a_period() {
-            fail(Violation::NeedlessError, "a new client did not wait for the grace period".to_owned());
-        }
-    }
-
-    /// Fails if a period has kept an active process beyond the limit of its call. Any node of a larger store may be new
-    /// to it.
-    pub(crate) fn check_limit(self, limit: Duration, layout: &Layout) {
-        let is_known = matches!(layout, Layout::Node(_)) && !backends()[0].has_shards();
-        let is_late = elapsed() > self.began + limit + margin(limit) + plan().latency * 40 + ms(150);
-        if self.is_active && is_known && is_late && self.has_met_only_a_period() {
-            fail(Violation::WrongTimeout, format!("a grace period has prolonged a wait of {limit:?}"));
-        }
+/// Fails if nothing but a default period was in the way of a call that `began` at this true time, and has given up.
+pub(crate) fn check_refusal(began: Duration) {
+    let has_met_only_a_period = setting_of(Machine::current()) == Setting::Default
+        && grace::has_met_only_a_grace(began)
+        && (0..backends().len()).all(|node| is_unhindered(node, began));
+    if has_met_only_a_period {
+        fail(Violation::NeedlessError, "a call did not wait for the default grace period".to_owned());
     }
 }

@@ -13,7 +13,7 @@ use leasehold::store::{
 use leasehold::{Error, FencingToken, Released, Result};
 
 use super::tokens::has_lost_data_since;
-use super::{beliefs, claims, forgotten, ghosts, grace, handles, leaks, periods};
+use super::{beliefs, claims, forgotten, ghosts, grace, handles, leaks};
 use crate::backend::Layout;
 use crate::machine::elapsed;
 
@@ -59,9 +59,6 @@ impl Watched {
         // Notes are exempt from the grace.
         if !super::names().contains(&claim.name) {
             return;
-        }
-        if let Level::Process(_) = self.level {
-            periods::record_activity();
         }
         match (&self.level, reply) {
             (Level::Node(node), Acquired::Granted(_)) => {

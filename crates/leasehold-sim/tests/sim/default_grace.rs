@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join;
+use leasehold::admin::Broken;
 use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Name};
-use leasehold::{Guard, Loss, Mode, Status};
+use leasehold::{FencingToken, Guard, Loss, Mode, Status};
 use leasehold_sim::backend::{Backend, Layout, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network;
@@ -172,11 +173,12 @@ fn lock_is_not_revoked_during_the_period() {
 fn lock_that_is_yet_to_be_reclaimed_is_not_called_free() {
     on_redis(async |redis, operator| {
         let holder = Process::start(operator.layout.clone()).await;
-        let token = std::mem::ManuallyDrop::new(hold(&holder, Mode::Exclusive).await).fencing_token();
+        let _guard = std::mem::ManuallyDrop::new(hold(&holder, Mode::Exclusive).await);
         holder.machine.pause(secs(2));
         restart_empty(&redis).await;
-        let error = operator.locks.break_lock("a", token, "hangs", Duration::ZERO).await.unwrap_err();
-        assert!(error.grace_left().is_some(), "{error}");
+        let broken =
+            operator.locks.break_lock("a", FencingToken::new(1), "hangs", Duration::ZERO).await.unwrap();
+        assert!(matches!(broken, Broken::HolderChanged(_)), "{broken:?}");
     });
 }
 
@@ -466,7 +468,7 @@ fn refusal_names_the_reason_the_length_and_the_switch() {
         assert!(process.store.guarantees().default_grace);
         redis.restart_from(redis.snapshot(), Duration::ZERO);
         sleep(ms(5)).await;
-        let text = process.locks.mutex("a").try_lock().await.unwrap_err().to_string();
+        let text = process.store.acquire(&claim()).await.unwrap_err().to_string();
         assert!(["store has restarted", "3s", "grace=off"].iter().all(|it| text.contains(it)), "{text}");
     });
 }

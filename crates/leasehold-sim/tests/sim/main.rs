@@ -30,6 +30,7 @@ mod failovers;
 mod fleet;
 mod goodput;
 mod grace;
+mod grace_callers;
 mod guards;
 #[path = "../../../leasehold/tests/support/hooked.rs"]
 mod hooked;
@@ -44,7 +45,6 @@ mod kubernetes_reservations;
 mod last_moment;
 mod late_polls;
 mod limits;
-mod newcomers;
 mod old_tokens;
 mod ordinary_programs;
 mod outage_table;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::clock::Instant;
-use crate::types::{ClaimId, Error, Holder, LockView, Record};
+use crate::types::{ClaimId, Error, ErrorKind, Holder, LockView, Record};
 
 /// A lease is reported as not renewed after this time: a little more than the default renewal interval.
 const UNRENEWED_AFTER: Duration = Duration::from_secs(4);
@@ -172,6 +172,14 @@ impl BusyReport {
             waited: now.since(history.started),
             summary: Some(history.summary(now)),
         }
+    }
+
+    /// Turns the `Busy` of a try that was turned away in a grace period into a report, and returns any other error.
+    pub(crate) fn from_error(error: Error) -> Result<Self, Error> {
+        if error.kind() != ErrorKind::Busy {
+            return Err(error);
+        }
+        Ok(Self { summary: Some(error.what().to_owned()), ..Self::default() })
     }
 
     pub(super) fn plain(&self) -> String {

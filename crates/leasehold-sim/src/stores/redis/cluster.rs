@@ -335,10 +335,6 @@ impl Backend for Cluster {
         all.filter(|id| !self.shards.iter().any(|shard| shard.is_stale_waiter(*id))).collect()
     }
 
-    fn has_shards(&self) -> bool {
-        true
-    }
-
     fn disturb(&self) -> LocalBoxFuture<'_, ()> {
         let busy = self.shard_of(slot_of(&locks::key(pick(plan().names))));
         let number = if chance(0.85) { busy } else { fastrand::usize(..3) };

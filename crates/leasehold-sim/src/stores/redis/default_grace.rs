@@ -37,9 +37,18 @@ impl Server {
     /// `SCRIPT FLUSH`, which costs another period if the record is gone too.
     pub fn flush_scripts(&self) {
         self.cached.take();
-        let start =
-            if self.history.borrow().is_continued() { Start::RestartOfReplicated } else { Start::Empty };
+        let start = if self.history.borrow().is_continued() {
+            self.start_of_a_continued_history()
+        } else {
+            Start::Empty
+        };
         checks::losing_all_traces(self.machine, start);
+    }
+
+    /// Why a server that has a former replication id owes a period. A node of a cluster always looks promoted.
+    pub(super) fn start_of_a_continued_history(&self) -> Start {
+        let looks_promoted = self.view.borrow().is_some() || self.history.borrow().has_been_a_replica();
+        if looks_promoted { Start::LikePromotion } else { Start::Restart }
     }
 
     /// Whether any script is in its cache.

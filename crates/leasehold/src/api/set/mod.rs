@@ -5,38 +5,34 @@
 //! therefore holds only smaller names, so sets cannot wait for each other in a cycle. Each wait adds a name
 //! to those kept: a set of n names waits in at most n queues.
 
-use std::fmt;
+mod guards;
+
 use std::future::{Future, poll_fn};
 use std::pin::pin;
-use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::future::join;
 use leasehold_macros::owned_future;
-use tokio::task::unconstrained;
 
-use crate::acquire::grace::{CallGrace, NO_GRACE};
+use crate::acquire::grace::{CallGrace, IfBusy, NO_GRACE, take_seat};
 use crate::acquire::options::{CallKind, Callback};
 use crate::acquire::outage::{OUTAGE_RETRY_DELAY, tolerated_outage};
 use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
-use crate::api::first_loss::first_loss;
 use crate::api::guard::Guard;
 use crate::api::mutex::Mutex;
 use crate::api::options::{LockOptions, option_methods};
-use crate::api::run::{RunOutcome, shows_loss, unless};
+use crate::api::run::RunOutcome;
 use crate::clock::Instant;
 use crate::clock::collections::{HashMap, HashSet};
-use crate::keeper::Keeper;
 use crate::observe::BusyReport;
-use crate::observe::evidence::Evidence;
 use crate::store::grace::GraceWait;
-use crate::store::lease::{Loss, Status};
-use crate::types::{
-    Error, ErrorKind, Fairness, FencingToken, InvalidName, Mode, Name, Released, Result, Setback,
-};
+use crate::store::lease::Status;
+use crate::types::{Error, ErrorKind, Fairness, InvalidName, Mode, Name, Result, Setback};
+pub use guards::GuardSet;
+pub(super) use guards::LostLock;
+use guards::join_unconstrained;
 
 /// The most names that a set can have.
 pub const MAX_NAMES: usize = 65_536;
@@ -136,8 +132,8 @@ impl MutexSet {
     }
 
     /// Acquires the locks if all are free, and returns `None` otherwise: match on the `Some`, as with
-    /// [`Mutex::try_lock`]. Never waits or queues. Before returning `None` it spends up to 100 ms releasing
-    /// the locks that were granted.
+    /// [`Mutex::try_lock`]. Never queues, and waits only where that does. Before returning `None` it spends up to
+    /// 100 ms releasing the locks that were granted.
     ///
     /// # Errors
     /// As [`lock`](Self::lock), but never `Busy`.
@@ -237,7 +233,8 @@ impl MutexSet {
         let (retry, deadline) = self.template.limit_wait(retry, deadline);
         let caller = if retry.is_some() { CallKind::AboutToWait(deadline) } else { CallKind::New };
         let grace = CallGrace::new(self.template.options.grace_wait.as_ref());
-        self.acquire_as(caller, retry, deadline, &grace).await
+        let acquired = self.acquire_as(caller, retry, deadline, &grace).await;
+        acquired.or_else(|error| Ok(Err(Busy(error.name().cloned(), BusyReport::from_error(error)?))))
     }
 
     async fn acquire_as(
@@ -265,7 +262,7 @@ impl MutexSet {
             let caller = if waited || was_delayed() { CallKind::Waiting } else { first };
             let limit = later(postponed).max(overtime_end);
             let trying = self.try_rest(&mutexes, &mut held, limit, caller, grace);
-            let tried = postponing(clock, &mut postponed, pin!(trying)).await;
+            let tried = postponing(clock, &mut postponed, pin!(trying)).await?;
             held.extend(tried.granted);
             was_busy |= tried.busy.is_some();
             let is_too_late_to_queue = tried.failed.is_none() && clock.now() >= later(postponed);
@@ -325,6 +322,8 @@ impl MutexSet {
 
     /// Tries the locks after those `held`. If a grace period postpones the deadline, releases all and waits it out:
     /// on a ring, the locks of a healthy node would otherwise be blocked far beyond the caller's limit.
+    ///
+    /// Fails only if the set gets no [seat](take_seat).
     async fn try_rest(
         &self,
         all: &[Mutex],
@@ -332,10 +331,19 @@ impl MutexSet {
         stated: Instant,
         caller: CallKind,
         grace: &CallGrace,
-    ) -> TryResult {
+    ) -> Result<TryResult> {
         let (keeper, clock, before) = (&self.template.keeper, self.template.clock(), grace.postponement());
-        let name = self.names.iter().flatten().next().filter(|_| held.is_empty());
-        if let Some(turn) = name.and_then(|name| grace.count_turn(keeper, name, clock.now())) {
+        let (names, mode) = (self.names.as_deref().unwrap_or_default(), self.template.mode);
+        let if_busy = match caller {
+            CallKind::New => IfBusy::Return,
+            CallKind::AboutToWait(_) | CallKind::Keyed(_) => IfBusy::Queue(self.template.options.max_queue),
+            CallKind::Waiting => IfBusy::Queue(None),
+        };
+        let mut seat = None;
+        if held.is_empty()
+            && let Some(turn) = grace.count_turn(keeper, names, mode, clock.now())
+        {
+            seat = Some(take_seat(keeper, names, mode, if_busy)?);
             clock.sleep_until(turn).await;
         }
         loop {
@@ -349,9 +357,12 @@ impl MutexSet {
                     (Some(wait), Some(_)) => wait.count_outage(),
                     (None, _) => {}
                 }
-                return tried;
+                return Ok(tried);
             };
-            let Some(again) = grace.count(keeper, error, asked) else { return tried };
+            if seat.is_none() && grace.needs_seat(error) {
+                seat = Some(take_seat(keeper, names, mode, if_busy)?);
+            }
+            let Some(again) = grace.count(keeper, error, asked) else { return Ok(tried) };
             if let (None, Some(Callback(callback))) = (margin_end, &self.template.options.on_outage) {
                 callback(error);
             }
@@ -503,186 +514,4 @@ async fn release_all(guards: Vec<Guard>) {
     let releases = join_unconstrained(guards.into_iter().map(Guard::unlock));
     // Releases that time out or get no reply continue in the background.
     let _ = clock.timeout_at(clock.now().plus(RELEASE_TIMEOUT), releases).await;
-}
-
-/// Several locks held together. Dropping it releases them all.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> leasehold::Result<()> {
-/// # let locks = leasehold::connect("memory:").await?;
-/// let guards = locks.all(["a", "b"]).lock().await?;
-/// assert_eq!(guards.status(), leasehold::Status::Held);
-/// drop(guards); // releases both
-/// # Ok(()) }
-/// ```
-#[must_use = "the locks are released when the set is dropped"]
-pub struct GuardSet {
-    pub(super) guards: Vec<Guard>,
-    /// An empty set has no guard that could tell.
-    pub(super) keeper: Arc<Keeper>,
-}
-
-impl GuardSet {
-    /// The guards, one per name, in the order given.
-    pub fn guards(&self) -> &[Guard] {
-        &self.guards
-    }
-
-    /// Splits the set into independent guards.
-    pub fn into_guards(self) -> Vec<Guard> {
-        self.guards
-    }
-
-    /// Adds a guard at the end, to watch and release it with the others.
-    pub fn push(&mut self, guard: Guard) {
-        self.guards.push(guard);
-    }
-
-    /// The fencing tokens, in the order given. Each is for the resource that its lock protects.
-    pub fn fencing_tokens(&self) -> Vec<FencingToken> {
-        self.guards.iter().map(Guard::fencing_token).collect()
-    }
-
-    /// The worst status among the locks. Reads the clock; no I/O.
-    pub fn status(&self) -> Status {
-        let rank = |status: &Status| match status {
-            Status::Held => 0,
-            Status::Unsure => 1,
-            Status::Lost => 2,
-        };
-        self.guards.iter().map(Guard::status).max_by_key(rank).unwrap_or(Status::Held)
-    }
-
-    /// Fails if any of the locks is known to be lost. Reads the clock; no I/O.
-    ///
-    /// # Errors
-    /// The first error of [`Guard::check`], in the order given.
-    pub fn check(&self) -> Result<()> {
-        self.guards.iter().try_for_each(Guard::check)
-    }
-
-    /// The shortest [`Guard::remaining`] among the locks. Zero once one is lost. No I/O.
-    pub fn remaining(&self) -> Duration {
-        self.guards.iter().map(Guard::remaining).min().unwrap_or(Duration::MAX)
-    }
-
-    /// The earliest [`Guard::valid_until`] among the locks. No I/O.
-    pub fn valid_until(&self) -> Instant {
-        self.guards.iter().map(Guard::valid_until).min().unwrap_or(Instant::FAR)
-    }
-
-    /// Resolves with the name and the reason when any lock is lost; see [`Guard::lost`].
-    ///
-    /// # Cancel safety
-    /// Safe: it only watches.
-    pub fn lost(&self) -> impl Future<Output = (Name, Loss)> + Send + 'static + use<> {
-        first_loss(&mut self.guards.iter())
-    }
-
-    /// Resolves at the next change of any lock; see [`Guard::changed`].
-    ///
-    /// # Cancel safety
-    /// Safe: it only watches.
-    pub fn changed(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        first(self.guards.iter().map(Guard::changed).collect())
-    }
-
-    /// Extends each lease to at least `ttl` from now, and returns the shortest remaining time.
-    ///
-    /// # Errors
-    /// The first error of [`Guard::extend`], in the order given. The other locks may have been extended.
-    ///
-    /// # Cancel safety
-    /// As [`Guard::extend`].
-    ///
-    /// # Round trips
-    /// As many as for one lock.
-    pub async fn extend(&self, ttl: Duration) -> Result<Duration> {
-        let replies = join_unconstrained(self.guards.iter().map(|guard| guard.extend(ttl))).await;
-        let left = replies.into_iter().collect::<Result<Vec<_>>>()?;
-        Ok(left.into_iter().min().unwrap_or(Duration::MAX))
-    }
-
-    /// Releases all the locks concurrently, and returns each result in the order given; see
-    /// [`Guard::unlock`].
-    ///
-    /// # Cancel safety
-    /// Safe: the releases continue in the background.
-    ///
-    /// # Round trips
-    /// As many as for one lock.
-    pub async fn unlock(self) -> Vec<(Name, Result<Released>)> {
-        let releases = self.into_guards().into_iter().map(|guard| async {
-            let name = guard.name().clone();
-            (name, guard.unlock().await)
-        });
-        join_unconstrained(releases).await
-    }
-
-    /// Runs `work` and releases the locks; see [`Guard::run`].
-    ///
-    /// # Cancel safety
-    /// As [`Mutex::run`].
-    ///
-    /// # Round trips
-    /// As many as for one lock.
-    pub fn run<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> impl Future<Output = RunOutcome<T>> {
-        let work = Box::new(work);
-        async move { self.run_naming_loss(work).await.0 }
-    }
-
-    async fn run_naming_loss<T>(
-        self,
-        work: Box<impl AsyncFnOnce(&Self) -> T>,
-    ) -> (RunOutcome<T>, Option<LostLock>) {
-        let working = unless(self.lost(), Box::pin((*work)(&self)));
-        let output = Guard::attend_all(&self.guards, working).await;
-        let output = output.map_err(|(name, loss)| (self.lost_lock(name), loss));
-        let lost = self.unlock_after_work().await;
-        match output {
-            Ok(output) => (RunOutcome::new(Ok(output), lost.is_none()), lost),
-            Err((first, loss)) => (RunOutcome::Cancelled(loss), Some(first)),
-        }
-    }
-
-    pub(super) fn lost_lock(&self, name: Name) -> LostLock {
-        let guard = self.guards.iter().find(|guard| *guard.name() == name);
-        LostLock { evidence: guard.and_then(|guard| guard.held_lock().evidence()), name }
-    }
-
-    /// Releases the locks, and names one that was not held until now.
-    pub(super) async fn unlock_after_work(self) -> Option<LostLock> {
-        let lost = self.guards.iter().find(|guard| guard.status() == Status::Lost);
-        let lost = lost.map(|guard| self.lost_lock(guard.name().clone()));
-        let replies = self.unlock().await;
-        let gone = replies.into_iter().find(|(_, reply)| shows_loss(reply));
-        lost.or(gone.map(|(name, _)| LostLock { name, evidence: None }))
-    }
-}
-
-/// The lock of a set that an error names.
-pub(super) struct LostLock {
-    pub(super) name: Name,
-    pub(super) evidence: Option<Arc<Evidence>>,
-}
-
-impl fmt::Debug for GuardSet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("GuardSet").field(&self.guards).finish()
-    }
-}
-
-/// `join_all` outside tokio's cooperative budget. With the budget the task yields after every 128 replies,
-/// and polls all the other futures for nothing each time, which makes large sets quadratic.
-fn join_unconstrained<F: Future>(work: impl IntoIterator<Item = F>) -> impl Future<Output = Vec<F::Output>> {
-    unconstrained(join_all(work))
-}
-
-/// The output of the first future to finish.
-async fn first<T>(mut all: FuturesUnordered<impl Future<Output = T>>) -> T {
-    match unconstrained(all.next()).await {
-        Some(first) => first,
-        None => std::future::pending().await,
-    }
 }

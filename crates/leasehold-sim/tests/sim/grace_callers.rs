@@ -1,0 +1,331 @@
+//! Every call waits for the default grace period, unless too many are waiting. They resume in the order of their arrival.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all};
+use leasehold::clock::{now, sleep, timeout_at};
+use leasehold::{ErrorKind, Fairness, Mode, Result};
+use leasehold_sim::backend::{Backend as _, add};
+use leasehold_sim::machine::elapsed;
+use leasehold_sim::plan::Plan;
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::scripted_by;
+use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel, Snapshot, slot_of};
+
+use crate::default_grace::{PERIOD, active, on_redis, remotely, restart_empty};
+
+/// Runs `script` in the first client of a new server.
+fn as_first_client(script: impl AsyncFnOnce(Rc<Redis>, Rc<Process>) + 'static) {
+    scripted_by(Plan { is_local: false, has_new_servers: true, ..Plan::faultless() }, async {
+        let redis = Redis::start();
+        let process = Process::start(add(redis.clone())).await;
+        assert!(elapsed() < ms(100), "connecting does not wait");
+        process.run(async move |process| script(redis, process).await).await;
+        assert!(elapsed() > PERIOD);
+    });
+}
+
+#[test]
+fn try_of_a_new_client_waits() {
+    as_first_client(async |_, process| assert!(process.locks.mutex("a").try_lock().await.unwrap().is_some()));
+}
+
+#[test]
+fn timed_wait_keeps_its_whole_limit() {
+    as_first_client(async |_, process| {
+        let mutex = process.locks.mutex("a");
+        let work = async {
+            let _guard = mutex.lock().await.unwrap();
+            sleep(ms(500)).await;
+        };
+        let wait = async {
+            sleep(ms(100)).await;
+            mutex.lock_for(secs(1)).await
+        };
+        assert!(join(work, wait).await.1.unwrap().is_some());
+    });
+}
+
+#[test]
+fn set_of_a_new_client_waits() {
+    as_first_client(async |_, process| {
+        assert!(process.locks.all(["a", "b"]).try_lock().await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn task_that_waits_behind_another_keeps_its_limit() {
+    as_first_client(async |_, process| {
+        let local = process.locks.mutex("a").fairness(Fairness::LocalFirst { max: 3 });
+        let call = async || local.lock_for(ms(500)).await.unwrap().is_some();
+        assert_eq!(join(call(), call()).await, (true, true));
+    });
+}
+
+#[test]
+fn try_gives_up_on_a_server_that_keeps_restarting() {
+    as_first_client(async |redis, process| {
+        let restarts = async {
+            for _ in 0..15 {
+                sleep(secs(2)).await;
+                restart_empty(&redis).await;
+            }
+        };
+        assert!(join(process.locks.mutex("a").try_lock(), restarts).await.0.is_err());
+    });
+}
+
+/// Runs `script` in an active client, right after its server has restarted.
+fn after_a_restart(script: impl AsyncFnOnce(Rc<Redis>, Rc<Process>) + 'static) {
+    on_redis(async |redis, process| {
+        restart_empty(&redis).await;
+        script(redis, process).await;
+    });
+}
+
+#[test]
+fn period_fails_no_call_of_an_active_client() {
+    after_a_restart(async |_, process| {
+        let (locks, began) = (&process.locks, elapsed());
+        let local = locks.mutex("c").fairness(Fairness::LocalFirst { max: 3 });
+        let granted = join_all([
+            async { locks.mutex("a").try_lock().await.unwrap().is_some() }.boxed_local(),
+            async { locks.mutex("b").lock_for(ms(200)).await.unwrap().is_some() }.boxed_local(),
+            async { local.lock_for(ms(200)).await.unwrap().is_some() }.boxed_local(),
+            async { locks.all(["d", "e"]).try_lock().await.unwrap().is_some() }.boxed_local(),
+            async { locks.all(["f", "g"]).lock_for(ms(200)).await.unwrap().is_some() }.boxed_local(),
+        ]);
+        assert_eq!(granted.await, [true; 5]);
+        assert!(elapsed().abs_diff(began + PERIOD) < ms(200));
+    });
+}
+
+/// Makes six calls, 100 ms apart. Returns how many got the lock. The others must have been `refused` at once.
+async fn count_granted<T>(refused: ErrorKind, call: impl AsyncFn() -> Result<T>) -> usize {
+    let outcomes = join_all((0..6).map(async |number| {
+        sleep(ms(100) * number).await;
+        let began = elapsed();
+        let Err(error) = call().await else { return true };
+        assert!(error.kind() == refused && error.to_string().contains("grace period"), "{error}");
+        assert!(elapsed() < began + ms(50), "{error}");
+        false
+    }));
+    let outcomes = outcomes.await;
+    assert!(outcomes.is_sorted_by(|earlier, later| earlier >= later), "{outcomes:?}");
+    outcomes.into_iter().filter(|is_granted| *is_granted).count()
+}
+
+#[test]
+fn only_as_many_tries_wait_as_can_hold_the_lock() {
+    let permits = |count| Mode::Permit { count, of: 5 };
+    for (mode, expected) in [(Mode::Exclusive, 1), (permits(1), 5), (permits(2), 2), (Mode::Shared, 6)] {
+        after_a_restart(async move |_, process| {
+            let mutex = process.locks.mutex("a").mode(mode).max_wait(Duration::ZERO);
+            assert_eq!(count_granted(ErrorKind::Busy, async || mutex.lock().await).await, expected);
+        });
+    }
+}
+
+#[test]
+fn max_queue_limits_the_calls_that_wait() {
+    for (limit, expected) in [(0, 1), (3, 4), (u32::MAX, 6)] {
+        after_a_restart(async move |_, process| {
+            let mutex = process.locks.mutex("a").max_wait(secs(1)).max_queue(limit);
+            assert_eq!(count_granted(ErrorKind::QueueFull, async || mutex.lock().await).await, expected);
+        });
+    }
+}
+
+#[test]
+fn calls_that_arrive_together_are_limited_too() {
+    after_a_restart(async |_, process| {
+        let (mutex, set) = (process.locks.mutex("a"), process.locks.all(["b", "c"]));
+        let tries = join_all((0..3).map(async |_| mutex.try_lock().await.unwrap().is_none().then(elapsed)));
+        let sets = join_all((0..3).map(async |_| set.try_lock().await.unwrap().is_none().then(elapsed)));
+        let (began, (tries, sets)) = (elapsed(), join(tries, sets).await);
+        for refusals in [tries, sets] {
+            assert_eq!(refusals.iter().flatten().filter(|at| **at < began + ms(100)).count(), 2);
+        }
+    });
+}
+
+#[test]
+fn sets_are_limited_like_single_locks() {
+    after_a_restart(async |_, process| {
+        let tries = process.locks.all(["a", "b"]).max_wait(Duration::ZERO);
+        let waits = process.locks.all(["c", "d"]).max_wait(secs(1)).max_queue(2);
+        let counts = join(
+            count_granted(ErrorKind::Busy, async || tries.lock().await),
+            count_granted(ErrorKind::QueueFull, async || waits.lock().await),
+        );
+        assert_eq!(counts.await, (1, 3));
+    });
+}
+
+#[test]
+fn set_counts_for_each_of_its_locks() {
+    after_a_restart(async |_, process| {
+        let later = async {
+            sleep(ms(100)).await;
+            assert!(process.locks.mutex("b").try_lock().await.unwrap().is_none());
+            assert!(process.locks.all(["b", "c"]).try_lock().await.unwrap().is_none());
+            assert!(elapsed() < PERIOD);
+            // The set that was turned away counts for none of its locks.
+            assert!(process.locks.mutex("c").try_lock().await.unwrap().is_some());
+        };
+        assert!(join(process.locks.all(["a", "b"]).try_lock(), later).await.0.unwrap().is_some());
+    });
+}
+
+#[test]
+fn waiter_that_was_queued_before_the_restart_is_not_turned_away() {
+    on_redis(async |redis, process| {
+        let mutex = process.locks.mutex("a");
+        let guard = mutex.lock().await.unwrap();
+        let (limited, unlimited) = (mutex.clone().max_queue(1), mutex.clone().max_queue(9));
+        let waiters = [limited, unlimited.clone(), unlimited.clone(), unlimited];
+        let waiting = join_all(waiters.map(async |it| it.lock().await.map(drop)));
+        let restart = async {
+            sleep(ms(500)).await;
+            restart_empty(&redis).await;
+            sleep(PERIOD * 2).await;
+            guard.unlock().await.unwrap();
+        };
+        let outcomes = join(waiting, restart).await.0;
+        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    });
+}
+
+#[test]
+fn cancelled_call_leaves_its_seat_and_no_claim() {
+    after_a_restart(async |redis, process| {
+        let (mutex, set) = (process.locks.mutex("a"), process.locks.all(["a", "b"]));
+        assert!(timeout_at(now().plus(ms(200)), mutex.try_lock()).await.is_none());
+        assert!(timeout_at(now().plus(ms(200)), set.try_lock()).await.is_none());
+        let guard = mutex.try_lock().await.unwrap().unwrap();
+        assert_eq!(redis.holds(guard.name()).len(), 1);
+    });
+}
+
+#[test]
+fn call_that_the_store_has_answered_leaves_its_seat() {
+    on_redis(async |redis, process| {
+        let mutex = process.locks.mutex("a").max_queue(1);
+        let _guard = mutex.lock().await.unwrap();
+        restart_empty(&redis).await;
+        let later = async {
+            sleep(PERIOD + ms(200)).await;
+            // The store's queue has the waiter now, and refuses this call in its own words.
+            let error = mutex.clone().max_queue(0).lock().await.unwrap_err();
+            assert!(error.kind() == ErrorKind::QueueFull && !error.to_string().contains("grace"), "{error}");
+        };
+        assert!(join(mutex.lock_for(secs(2)), later).await.0.unwrap().is_none());
+    });
+}
+
+#[test]
+fn master_that_restarts_from_its_own_snapshot_has_the_period_of_a_restart() {
+    remotely(async {
+        let group = Sentinel::start();
+        let process = active(add(group.clone())).await;
+        let master = Redis(group.shard.master().clone());
+        master.restart_from(master.snapshot(), Duration::ZERO);
+        sleep(ms(500)).await;
+        let began = elapsed();
+        assert!(process.run(async |it| it.locks.mutex("a").try_lock().await.unwrap().is_some()).await);
+        assert!(elapsed().abs_diff(began + PERIOD) < ms(600), "{:?}", elapsed().saturating_sub(began));
+    });
+}
+
+#[test]
+fn active_client_waits_for_a_node_that_it_has_not_used() {
+    remotely(async {
+        let cluster = Cluster::start();
+        let other = cluster.shard_of(slot_of(b"b"));
+        assert_ne!(other, cluster.shard_of(slot_of(b"a")));
+        Redis(cluster.shards[other].master().clone()).restart_from(Snapshot::default(), Duration::ZERO);
+        let (process, began) = (Process::start(add(cluster)).await, elapsed());
+        let script = process.run(async move |process| {
+            let _guard = process.locks.mutex("a").lock().await.unwrap();
+            assert!(process.locks.mutex("b").try_lock().await.unwrap().is_some());
+            assert!(elapsed() > began + PERIOD / 2);
+        });
+        script.await;
+    });
+}
+
+#[test]
+fn active_client_waits_for_a_promoted_node() {
+    remotely(async {
+        let cluster = Cluster::start();
+        let process = active(add(cluster.clone())).await;
+        cluster.switch_over(cluster.shard_of(slot_of(b"a"))).await;
+        let began = elapsed();
+        assert!(process.run(async |it| it.locks.mutex("a").try_lock().await.unwrap().is_some()).await);
+        assert!(elapsed() > began + secs(5));
+    });
+}
+
+/// Makes a call at this time. Returns when it was granted.
+async fn call_at(process: &Process, name: String, time: Duration) -> Duration {
+    sleep(time.saturating_sub(elapsed())).await;
+    assert!(process.locks.mutex(name).try_lock().await.unwrap().is_some());
+    elapsed()
+}
+
+fn assert_in_order_at_four_times_the_pace(arrivals: &[Duration], grants: &[Duration]) {
+    for (arrivals, grants) in arrivals.windows(2).zip(grants.windows(2)) {
+        let expected = grants[0] + arrivals[1].saturating_sub(arrivals[0]) / 4;
+        assert!(grants[1].abs_diff(expected) < ms(40), "{arrivals:?}: {grants:?}");
+    }
+}
+
+/// The last is after the end of the period.
+const ARRIVALS: [Duration; 4] = [ms(100), ms(1200), ms(2800), ms(3300)];
+
+#[test]
+fn calls_of_one_process_resume_in_the_order_of_their_arrival() {
+    as_first_client(async |_, process| {
+        let calls = ARRIVALS.map(|time| call_at(&process, format!("{time:?}"), time));
+        assert_in_order_at_four_times_the_pace(&ARRIVALS[..3], &join_all(calls).await);
+    });
+}
+
+#[test]
+fn call_after_the_period_does_not_overtake_one_that_is_waiting_for_the_same_lock() {
+    for is_set in [false, true] {
+        after_a_restart(async move |_, process| {
+            let began = elapsed();
+            let waiter = async {
+                sleep(ms(2800)).await;
+                process.locks.mutex("a").lock().await.unwrap()
+            };
+            let latecomer = async {
+                process.locks.mutex("b").try_lock().await.unwrap().unwrap().unlock().await.unwrap();
+                assert!(elapsed() < began + PERIOD + ms(300));
+                if is_set {
+                    process.locks.all(["a", "b"]).lock_for(ms(100)).await.unwrap().is_some()
+                } else {
+                    process.locks.mutex("a").lock_for(ms(100)).await.unwrap().is_some()
+                }
+            };
+            let (_guard, has_overtaken) = join(waiter, latecomer).await;
+            assert!(!has_overtaken);
+        });
+    }
+}
+
+#[test]
+fn processes_resume_in_the_order_of_their_arrival() {
+    as_first_client(async |_, first| {
+        let call = async |time: Duration| {
+            sleep(time.saturating_sub(elapsed())).await;
+            let process = Process::start(first.layout.clone()).await;
+            process.run(async move |it| call_at(&it, format!("{time:?}"), time).await).await
+        };
+        assert_in_order_at_four_times_the_pace(&ARRIVALS, &join_all(ARRIVALS.map(call)).await);
+    });
+}
