@@ -22,7 +22,10 @@ class InvalidArgument(LeaseholdError, ValueError):
 
 
 class Busy(LeaseholdError, TimeoutError):
-    """The lock was still held when `wait` ran out."""
+    """The lock was still held when `wait` ran out.
+
+    With `wait=0` in the default grace period, it means that another call of this process is waiting for the lock.
+    """
 
 
 class QueueFull(Busy):

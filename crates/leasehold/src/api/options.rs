@@ -210,6 +210,7 @@ macro_rules! option_methods {
         /// Limits the wait for the lock: `lock` then fails with `Busy`, and `lock_for` returns `None`. Zero
         /// means a single attempt. Any other limit shorter than the store's response time results in
         /// `Unknown`, even if the lock is free. `lock_for` takes the shorter of this limit and its own.
+        /// The default [grace period](crate#the-grace-period) does not count towards the limit.
         ///
         /// A call may return a guard shortly after the limit, if the lock is handed over while it leaves the
         /// queue. This keeps an overloaded lock in use. [`Mutex::lock_for`](crate::Mutex::lock_for) and
@@ -228,7 +229,7 @@ macro_rules! option_methods {
 
         /// Sets whether to wait for an unreachable store as for a busy lock: forever, unless `lock_for`,
         /// [`max_wait`](Self::max_wait) or the [`retry`](Self::retry) policy sets a limit. If the store is
-        /// still unreachable then, the error says so. `try_lock` never waits.
+        /// still unreachable then, the error says so. `try_lock` never waits for an unreachable store.
         ///
         /// For a wait without a limit, a rejection with a [passing cause](crate::Error::with_passing_cause) also counts as an
         /// outage, once the store has served any claim of these [`Locks`](crate::Locks).
@@ -246,6 +247,9 @@ macro_rules! option_methods {
 
         /// Fails with [`QueueFull`](crate::ErrorKind::QueueFull) if `limit` waiters are already queued. A store
         /// [without a queue](crate::store::Guarantees::has_queue) ignores the limit, which is logged as a warning once.
+        ///
+        /// During the default [grace period](crate#the-grace-period), only the calls of these [`Locks`](crate::Locks)
+        /// are counted. As many may wait as could hold the lock together, plus `limit`. Readers are not limited then.
         ///
         /// # Default
         /// No limit.
