@@ -342,6 +342,22 @@ fn guard_without_renewal_reclaims_only_the_rest_of_its_lease() {
 }
 
 #[test]
+fn reclaim_restores_the_rest_of_an_extended_lease() {
+    on_redis(async |redis, process| {
+        let guard = process.locks.mutex("a").ttl(secs(30)).lock().await.unwrap();
+        guard.extend(secs(600)).await.unwrap();
+        let end = redis.holds(&name())[0].until;
+        sleep(secs(10)).await;
+        restart_empty(&redis).await;
+        sleep(secs(1)).await;
+        // The guard leaves a hundredth of its lease for clock drift.
+        let restored = redis.holds(&name())[0].until;
+        assert!((end.saturating_sub(secs(7))..end).contains(&restored), "{restored:?}");
+        assert!(guard.remaining() > secs(570), "{:?}", guard.remaining());
+    });
+}
+
+#[test]
 fn grant_that_is_accepted_after_a_restart_is_reclaimed_at_once() {
     for is_renewed in [true, false] {
         on_redis(async move |redis, process| {

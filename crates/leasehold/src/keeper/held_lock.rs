@@ -94,9 +94,9 @@ impl Upkeep {
         }
     }
 
-    /// Tells the store for how long to reclaim the lock, if the renewal `held` only confirms it.
+    /// Tells the store how much of the lease a reclaim must restore, if the renewal `held` finds the lock missing.
     pub(super) fn note_rest(&self, held: &Held, now: Instant) {
-        if let (None, Some(tenure)) = (held.extend, &held.tenure) {
+        if let Some(tenure) = &held.tenure {
             tenure.set_rest(self.lease.valid_until().since(now));
         }
     }
