@@ -10,7 +10,7 @@ use leasehold::store::{
     Acquired, Claim, ClaimId, Guarantees, Held, Name, Reachability, Renewal, Replication, Revoked, Store,
     Ticket, Withdrawal, Woken,
 };
-use leasehold::{Error, FencingToken, Released, Result};
+use leasehold::{Error, ErrorKind, FencingToken, Released, Result};
 
 use super::tokens::has_lost_data_since;
 use super::{beliefs, claims, forgotten, ghosts, grace, handles, leaks};
@@ -146,6 +146,7 @@ impl Store for Watched {
             }
             match reply {
                 Ok(Renewal::Lost) => claims::told_of_loss(held.id),
+                Err(error) if error.kind() == ErrorKind::Lost => claims::told_of_loss(held.id),
                 // A replaced master knows nothing of the loss.
                 Ok(Renewal::Renewed(lease)) if !has_lost_data_since(&held.name, sent) => {
                     ghosts::renewed(held.id, sent, *lease);

@@ -357,12 +357,13 @@ impl HeldLock {
         catch_panic(|| self.changed.notify_waiters());
     }
 
-    /// Applies the reply to a renewal. The caller schedules the next step, and then calls `notify_changed`
-    /// and `report_renewal`.
+    /// Applies the reply to a renewal, and the `loss` that it reports. The caller schedules the next step, and then
+    /// calls `notify_changed` and `report_renewal`.
     pub(crate) fn apply_renewal(
         &self,
         sent: Now,
         reply: &Result<Renewal>,
+        loss: Option<Loss>,
         now: Now,
         offset: Duration,
     ) -> (Next, RenewalReport) {
@@ -372,13 +373,8 @@ impl HeldLock {
         state.renewal_error = reply.as_ref().err().cloned();
         let outcome = reply.as_ref().ok().copied();
         let (was_lost, margin) = (state.lease.loss(now.boot).is_some(), state.lease.margin(now.boot));
-        match (outcome, self.held.tenure_in(Stage::CutOff)) {
-            (Some(Renewal::Lost), Some(_)) => state.lease.cut_off(now.boot),
-            // A quorum can do without the node that is cut off, and may have to reclaim the lock on another.
-            (Some(Renewal::Renewed(_)), Some(tenure)) if state.phase == Phase::Held && !was_lost => {
-                tenure.enter(Stage::Held);
-            }
-            _ => {}
+        if let Some(loss) = loss {
+            state.lease.lose(loss, now.boot);
         }
         let next = state.lease.after_renewal(sent, outcome, now, offset);
         state.note_watch(&self.held);

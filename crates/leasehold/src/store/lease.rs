@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::clock::{Instant, Now};
 pub(crate) use crate::store::drift;
-use crate::types::{Error, ErrorKind, Renewal};
+use crate::types::{Error, ErrorKind, Renewal, Result};
 
 /// How often a lease is renewed within its TTL.
 pub const RENEWALS_PER_TTL: u32 = 10;
@@ -96,6 +96,20 @@ pub enum Loss {
     MaxHold,
     /// A partition has cut the lock's Redis master off, and its successor may grant the lock to someone else.
     CutOff,
+}
+
+impl Loss {
+    /// Why the lock is lost, if the reply to its renewal says that it is.
+    ///
+    /// [`Renewal::Lost`] means that the store no longer has the lock. A store that gives a guard's lock up for another
+    /// cause replies with that `Loss` as its error.
+    pub(crate) fn in_reply(reply: &Result<Renewal>) -> Option<Self> {
+        match reply {
+            Ok(Renewal::Renewed(_)) => None,
+            Ok(Renewal::Lost) => Some(Self::Removed),
+            Err(error) => error.innermost().cause()?.downcast_ref().copied(),
+        }
+    }
 }
 
 impl std::fmt::Display for Loss {
@@ -286,13 +300,13 @@ impl Lease {
     /// Ends the lease now, as if its maximum hold were reached.
     #[allow(dead_code, reason = "only the feature `once` uses it")]
     pub(crate) fn end_hold(&mut self, now: Instant) {
-        self.lost = self.loss(now).or(Some(Loss::MaxHold));
+        self.lose(Loss::MaxHold, now);
         self.valid_until = self.valid_until.min(now);
     }
 
-    /// Loses the lock because its master is cut off, unless it is lost already.
-    pub(crate) fn cut_off(&mut self, now: Instant) {
-        self.lost = self.loss(now).or(Some(Loss::CutOff));
+    /// Loses the lock, unless it is lost already.
+    pub(crate) fn lose(&mut self, loss: Loss, now: Instant) {
+        self.lost = self.loss(now).or(Some(loss));
     }
 
     /// The time between renewals.
@@ -366,7 +380,7 @@ impl Lease {
         let interval = self.interval();
         match reply {
             Some(Renewal::Lost) => {
-                self.lost = Some(Loss::Removed);
+                self.lose(Loss::Removed, now.boot);
                 Next::Stop
             }
             Some(Renewal::Renewed(ttl)) => {

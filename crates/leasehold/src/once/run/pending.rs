@@ -14,9 +14,9 @@ use crate::clock::task::{RemoteTask, spawn_on};
 use crate::once::format::record::{self, Run, Tick};
 use crate::once::format::slot::Slot;
 use crate::once::schedule::Schedule;
-use crate::store::lease::Status;
+use crate::store::lease::{Loss, Status};
 use crate::store::note;
-use crate::types::{Error, ErrorKind, FencingToken, Held, KEPT_UNTIL, Renewal, Result};
+use crate::types::{Error, ErrorKind, FencingToken, Held, KEPT_UNTIL, Result};
 
 /// The code of a run that reached its time limit, as with the command's `--max-time`.
 const TIMED_OUT: u8 = 122;
@@ -153,7 +153,7 @@ impl PendingRun {
             let record = async {
                 // If the lock was removed, a successor may have recorded its own run.
                 let held = [Held { extend: None, ..job.lock.held.clone() }];
-                if let [Ok(Renewal::Lost)] = job.store.renew(&held).await[..] {
+                if job.store.renew(&held).await.first().and_then(Loss::in_reply).is_some() {
                     failure = None;
                     return;
                 }

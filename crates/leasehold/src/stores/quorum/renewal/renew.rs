@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::top_up::TopUp;
 use crate::clock::{self, Instant};
 use crate::store::drift;
-use crate::store::lease::capped_timeout;
+use crate::store::lease::{Loss, capped_timeout};
 use crate::stores::quorum::client::node::Node;
 use crate::stores::quorum::client::outcomes::grouped;
 use crate::stores::quorum::client::race::{Call, Race};
@@ -27,21 +27,27 @@ struct RenewalTally {
     renewed_at: Vec<usize>,
     lost_at: Vec<usize>,
     failures: Vec<(usize, String)>,
+    /// The reply of a node that has given the lock up for a cause of its own. It explains a loss.
+    given_up: Option<Error>,
     reply: Option<Result<Renewal>>,
 }
 
 impl RenewalTally {
     fn record(&mut self, index: usize, reply: Result<Renewal>, majority: usize, nodes: usize) {
+        let is_lost = Loss::in_reply(&reply).is_some();
         match reply {
             Ok(Renewal::Renewed(left)) => {
                 self.left.push(left);
                 self.renewed_at.push(index);
             }
-            Ok(Renewal::Lost) => {
+            Err(error) if !is_lost => self.failures.push((index, error.brief())),
+            lost => {
                 self.missing += 1;
                 self.lost_at.push(index);
+                if let Err(cause) = lost {
+                    self.given_up = Some(cause);
+                }
             }
-            Err(error) => self.failures.push((index, error.brief())),
         }
         self.decide(majority, nodes);
     }
@@ -75,7 +81,7 @@ impl RenewalTally {
         if let Some(left) = nth_largest(&self.left, majority - 1) {
             self.reply = Some(Ok(Renewal::Renewed(left)));
         } else if self.missing > nodes - majority {
-            self.reply = Some(Ok(Renewal::Lost));
+            self.reply = Some(self.given_up.take().map_or(Ok(Renewal::Lost), Err));
         }
     }
 }
@@ -130,18 +136,19 @@ async fn renew_at(node: Arc<Node>, locks: Vec<Lock>) -> Vec<(usize, Result<Renew
     let sent = clock::now();
     let mut replies = node.renew(&requests).await;
     for (Lock { attempt, held, .. }, reply) in locks.iter().zip(&mut replies) {
-        let (Some(attempt), Ok(renewal)) = (attempt, &mut *reply) else { continue };
+        let Some(attempt) = attempt else { continue };
         // A reclaim counts only within the node's own lease. After that lease, the node may have granted the
         // lock to another claim and forgotten that grant too.
-        if held.tenure_in(Stage::Held).is_some() && attempt.has_lapsed(node.index) {
-            *renewal = Renewal::Lost;
+        if reply.is_ok() && held.tenure_in(Stage::Held).is_some() && attempt.has_lapsed(node.index) {
+            *reply = Ok(Renewal::Lost);
         }
-        match *renewal {
-            Renewal::Renewed(left) => attempt.record_lease(node.index, sent, left),
-            Renewal::Lost if attempt.may_have_raised(node.index, held.token) => {
+        match *reply {
+            Ok(Renewal::Renewed(left)) => attempt.record_lease(node.index, sent, left),
+            _ if Loss::in_reply(reply).is_none() => {}
+            _ if attempt.may_have_raised(node.index, held.token) => {
                 *reply = Err(Error::unknown("the token was raised meanwhile"));
             }
-            Renewal::Lost => attempt.record_loss(node.index, held.token),
+            _ => attempt.record_loss(node.index, held.token),
         }
     }
     locks.into_iter().map(|lock| lock.at).zip(replies).collect()
@@ -163,10 +170,11 @@ pub(crate) async fn confirm_at(node: Arc<Node>, attempt: Arc<Attempt>, held: Hel
     let lock = Lock { at: 0, attempt: Some(attempt), held };
     let lock = lock.for_node(node.index).ok_or_else(missing)?;
     let token = lock.held.token.ok_or_else(missing)?;
-    match renew_at(node, vec![lock]).await.pop().ok_or_else(missing)?.1? {
-        Renewal::Renewed(_) => Ok(token),
-        Renewal::Lost => Err(missing()),
+    let (_, reply) = renew_at(node, vec![lock]).await.pop().ok_or_else(missing)?;
+    if Loss::in_reply(&reply).is_some() {
+        return Err(missing());
     }
+    reply.map(|_| token)
 }
 
 impl Quorum {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::{cluster, confirm, cut_off};
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
+use crate::store::lease::Loss;
 use crate::stores::redis::client::Client;
 use crate::stores::redis::client::error::is_rejection;
 use crate::stores::redis::state::standing::Verdict;
@@ -58,13 +59,12 @@ impl Isolation {
             held.tenure_in(Stage::Held).filter(|_| client.keyspace.grace.is_none() || held.beyond_grace);
         let least = now.after_boot() + held.extend.unwrap_or(Duration::ZERO) / MARGIN_DIVISOR;
         let copied_end = |tenure: &Tenure| tenure.end_as_of(self.copied_at?.after_boot());
-        let Some(tenure) = tenure.filter(|tenure| copied_end(tenure) <= Some(least)) else {
+        if tenure.is_none_or(|tenure| copied_end(tenure) > Some(least)) {
             return client.annotate(&held.name, Err(self.cause.clone()));
-        };
+        }
         host::reached(Branch::LockOnCutOffMaster);
-        // This also ends the right to reclaim the lock.
-        tenure.enter(Stage::CutOff);
-        Ok(Renewal::Lost)
+        // Unlike `Renewal::Lost`, this causes no reclaim.
+        Err(Loss::CutOff.into())
     }
 }
 

@@ -6,6 +6,7 @@ use futures_util::future::join;
 
 use super::{Migrations, Pair, RETENTION, as_known_at};
 use crate::clock;
+use crate::store::lease::Loss;
 use crate::types::{Error, Held, Renewal, Result};
 
 /// A held lock as each of its nodes knows it.
@@ -22,12 +23,12 @@ pub(crate) fn merge_renewals(replies: Vec<Result<Renewal>>) -> Result<Renewal> {
     let mut held = None;
     let mut failed = None;
     for reply in replies {
-        match reply {
-            Ok(Renewal::Lost) => return Ok(Renewal::Lost),
+        match &reply {
             Ok(Renewal::Renewed(left)) => {
-                held = Some(held.map_or(left, |shortest: Duration| shortest.min(left)));
+                held = Some(held.map_or(*left, |shortest: Duration| shortest.min(*left)));
             }
-            Err(error) => failed = Some(error),
+            Err(error) if Loss::in_reply(&reply).is_none() => failed = Some(error.clone()),
+            _ => return reply,
         }
     }
     match (failed, held) {
@@ -62,7 +63,7 @@ impl Migrations {
                 entry.until = clock::now().plus(*left).plus(RETENTION);
             }
             let is_current = entry.token.is_some() && entry.token == held.token && entry.old.state.is_live();
-            let is_lost = is_current && matches!(reply, Ok(Renewal::Lost));
+            let is_lost = is_current && Loss::in_reply(reply).is_some();
             if is_lost {
                 self.ledger.retire(held.id);
             }
