@@ -306,7 +306,7 @@ impl HeldLock {
     /// Ends the right to reclaim the lock. Call this method before sending the release.
     pub(crate) fn end_tenure(&self) {
         if let Some(tenure) = self.held.tenure_in(Stage::Held) {
-            tenure.enter(if self.status() == Status::Lost { Stage::Unheld } else { Stage::Finished });
+            tenure.end(if self.status() == Status::Lost { Stage::Lost } else { Stage::Finished });
         }
     }
 

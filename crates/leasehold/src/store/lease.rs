@@ -325,6 +325,7 @@ impl Lease {
 
     /// Requests one extension to the full TTL, retried until it succeeds, although renewal is off.
     pub(crate) fn request_top_up(&mut self) {
+        debug_assert!(!self.renewing, "a renewed lease needs no top-up");
         self.needs_top_up = true;
     }
 
@@ -362,6 +363,12 @@ impl Lease {
         Next::At(if can_extend { slot.min(now.plus(self.valid_until.since(now) / 3)) } else { slot })
     }
 
+    /// Asserts the two rules that make a lease safe, after a reply has extended it.
+    fn check_renewal(&self, sent: Instant, granted: Duration) {
+        debug_assert!(self.lost.is_none(), "a loss is final");
+        debug_assert!(self.valid_until <= sent.plus(granted), "a lease counts from before its request");
+    }
+
     /// Applies the reply to a renewal sent at `sent`, and schedules the next renewal. If `reply` is `None`,
     /// the lease is not extended.
     pub(crate) fn after_renewal(
@@ -371,6 +378,7 @@ impl Lease {
         now: Now,
         phase: Duration,
     ) -> Next {
+        debug_assert!(sent.boot <= now.boot, "a reply follows its request");
         if self.loss(now.boot).is_some() {
             return Next::Stop;
         }
@@ -386,6 +394,7 @@ impl Lease {
             Some(Renewal::Renewed(ttl)) => {
                 // The latest reply counts, even if it grants less than requested.
                 self.valid_until = valid_until(sent.boot, ttl).min(self.max_until);
+                self.check_renewal(sent.boot, ttl);
                 self.wall_ahead = sent.wall.saturating_sub(sent.boot.after_boot());
                 self.is_unsure = false;
                 self.needs_top_up = false;
