@@ -2,15 +2,17 @@
 
 import asyncio
 import logging
+import signal
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pyleasehold
 import pytest
 import redis
-from support import eventually, run
+from support import TIMEOUT, eventually, line, run
 from test_examples import scheduled
 
 
@@ -102,20 +104,56 @@ def test_holders_outlast_a_restart(fresh):
         asyncio.run(hold(locks))
 
 
-def test_active_client_keeps_its_limits(fresh):
+def begin_period(server, locks, seconds):
+    """Lets an active client reconnect in a period of this length."""
+    locks.mutex("x").acquire().release()
+    incarnation = server.client.get("leasehold:restart").split()[0].decode()
+    record = f"{incarnation} restarted {time.time() * 1000:.0f} {seconds * 1000}"
+    server.client.set("leasehold:restart", record)
+    server.client.client_kill_filter(_type="normal")
+
+    def has_reconnected():
+        # A request on the closed connection has an unknown outcome.
+        with suppress(pyleasehold.Unavailable, pyleasehold.OutcomeUnknown):
+            return locks.mutex("x").holders() == []
+
+    eventually(has_reconnected)
+
+
+def test_active_client_waits_beyond_its_limits(fresh):
+    with pyleasehold.connect(fresh.url) as locks, ThreadPoolExecutor(2) as pool:
+        began = time.monotonic()
+        begin_period(fresh, locks, 3)
+        calls = (
+            locks.mutex("a").skip_if_busy(lambda: True),
+            lambda: asyncio.run(enter(locks.mutex("b", wait=0))),
+        )
+        for result, ended in pool.map(lambda call: (call(), time.monotonic()), calls, timeout=TIMEOUT):
+            assert result and ended - began > 2.99
+
+
+def test_second_try_is_turned_away_and_the_first_can_be_cancelled(fresh):
+    async def main(mutex):
+        for _ in range(2):
+            tries = [asyncio.create_task(enter(mutex)) for _ in range(2)]
+            [refused], [waiting] = await asyncio.wait(tries, timeout=TIMEOUT, return_when="FIRST_COMPLETED")
+            with pytest.raises(pyleasehold.Busy, match="earlier calls of this process"):
+                refused.result()
+            waiting.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await waiting
+
     with pyleasehold.connect(fresh.url) as locks:
-        locks.mutex("x").acquire().release()
-        incarnation = fresh.client.get("leasehold:restart").split()[0].decode()
-        fresh.client.set("leasehold:restart", f"{incarnation} restarted {time.time() * 1000:.0f} 3600000")
-        fresh.client.client_kill_filter(_type="normal")
+        begin_period(fresh, locks, 3600)
+        asyncio.run(main(locks.mutex("x", wait=0)))
 
-        def has_reconnected():
-            # A request on the closed connection has an unknown outcome.
-            with pytest.raises((pyleasehold.Unavailable, pyleasehold.OutcomeUnknown)) as raised:
-                locks.mutex("first", wait=2).acquire()
-            return "grace period" in str(raised.value)
 
-        eventually(has_reconnected)
-        for call in locks.mutex("x").try_acquire, lambda: asyncio.run(enter(locks.mutex("x", wait=0.2))):
-            with pytest.raises(pyleasehold.Unavailable, match="grace period"):
-                call()
+@pytest.mark.parametrize("call", ["mutex('x').try_acquire()", "all(['x', 'y'], wait=0.9).acquire()"])
+def test_ctrl_c_ends_a_call_that_waits_for_the_period(fresh, start, call):
+    with pyleasehold.connect(fresh.url) as locks:
+        begin_period(fresh, locks, 3600)
+    code = f"import pyleasehold; held = pyleasehold.connect({fresh.url!r}).{call}"
+    process = start(sys.executable, "-c", code, stderr=subprocess.STDOUT)
+    assert "grace period" in line(process)
+    process.send_signal(signal.SIGINT)
+    assert process.wait(TIMEOUT) == -signal.SIGINT

@@ -103,6 +103,23 @@ fn period_fails_no_call_of_an_active_client() {
     });
 }
 
+#[test]
+fn period_adds_only_its_own_length_to_a_limit() {
+    on_redis(async |redis, process| {
+        let (_guard, began) = (process.locks.mutex("a").lock().await.unwrap(), elapsed());
+        let restart = async {
+            sleep(secs(8)).await;
+            restart_empty(&redis).await;
+        };
+        assert!(join(process.locks.mutex("a").lock_for(secs(10)), restart).await.0.unwrap().is_none());
+        assert!(
+            elapsed().abs_diff(began + secs(10) + PERIOD) < ms(500),
+            "{:?}",
+            elapsed().saturating_sub(began)
+        );
+    });
+}
+
 /// Makes six calls, 100 ms apart. Returns how many got the lock. The others must have been `refused` at once.
 async fn count_granted<T>(refused: ErrorKind, call: impl AsyncFn() -> Result<T>) -> usize {
     let outcomes = join_all((0..6).map(async |number| {

@@ -6,13 +6,12 @@ use leasehold::Mode;
 use leasehold::store::Store as _;
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::{eventually, tool};
-use pollster::block_on;
 
 use crate::helpers::store;
 use crate::support::default_grace::{
     PERMIT, assert_kept, assert_new_client_gets_its_locks, await_reclaims, await_refusal, hold_all,
 };
-use crate::support::faults::{connect, lock_soon, unlock};
+use crate::support::faults::{connect, in_time, lock_soon, unlock};
 use crate::support::redis_server::{claim, runtime};
 
 /// Whether a period refuses the first claim of a new client.
@@ -41,7 +40,7 @@ fn every_mode_outlasts_the_promotion_of_a_lagging_replica() {
 }
 
 #[test]
-fn active_client_keeps_its_limits_in_a_planned_failover() {
+fn planned_failover_delays_only_the_locks_of_its_shard() {
     let cluster = Cluster::start().without_failover();
     let (locks, name, elsewhere) =
         (connect(&cluster.url()), cluster.name_at(0, "x"), cluster.name_at(1, "x"));
@@ -52,10 +51,10 @@ fn active_client_keeps_its_limits_in_a_planned_failover() {
         unlock(lock_soon(&locks.mutex(&elsewhere)));
         cluster.nodes[3].cli(&["ROLE"]).starts_with("master")
     });
-    // The client is new to the promoted node, but must not wait for it.
     let refusal = await_refusal(&locks, &name);
     assert!(refusal.to_string().contains("has taken over"), "{refusal}");
-    assert!(block_on(locks.mutex(&elsewhere).try_lock()).unwrap().is_some());
+    assert!(!is_refused(&cluster, &elsewhere));
+    assert!(in_time("the period ends", locks.mutex(&name).try_lock()).unwrap().is_some());
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Helpers for the tests of the default grace period on Redis.
 
-use leasehold::{Error, Guard, Locks, Mode, Status};
+use std::sync::mpsc;
+
+use leasehold::{Error, Guard, Locks, Mode, Status, clock};
 use leasehold_chaos::eventually;
 use pollster::block_on;
 
@@ -43,13 +45,17 @@ pub(crate) fn assert_kept(url: &str, guards: Vec<Guard>) {
     guards.into_iter().for_each(unlock);
 }
 
-/// Tries a free lock until a grace period refuses it. The client must be active, or it would wait instead.
+/// Asks for a free lock until a grace period delays the call, and cancels it then. Returns what it was told.
 #[track_caller]
 pub(crate) fn await_refusal(locks: &Locks, name: &str) -> Error {
-    let mut refusal = None;
+    let (sender, told) = mpsc::channel();
+    let mutex = locks.mutex(name).on_outage(move |error| drop(sender.send(error.clone())));
+    let (mut call, mut refusal) = (Box::pin(mutex.lock()), None);
     eventually("a grace period refuses the claim", || {
-        let tried = in_time("the call returns", locks.mutex(name).try_lock());
-        refusal = tried.err().filter(|error| error.grace_left().is_some());
+        if block_on(clock::timeout_at(clock::now().plus(ms(20)), &mut call)).is_some() {
+            call.set(mutex.lock());
+        }
+        refusal = told.try_iter().find(|error| error.grace_left().is_some());
         refusal.is_some()
     });
     refusal.unwrap()

@@ -2,6 +2,8 @@
 
 use std::thread;
 
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _};
 use leasehold::admin::Broken;
 use leasehold::{Connector, ErrorKind, Locks, Mode, blocking, clock};
 use leasehold_chaos::eventually;
@@ -48,17 +50,6 @@ fn every_kind_of_first_call_waits_for_the_whole_period() {
 }
 
 #[test]
-#[ignore = "takes a minute: scripts/test grace"]
-fn idle_client_waits_like_a_new_one() {
-    let mut server = RedisServer::start();
-    let locks = active_client(&server);
-    // The time without a request is the input of this test.
-    block_on(clock::sleep(ms(63_000)));
-    server.restart();
-    unlock(in_time("the period ends", locks.mutex("x").try_lock()).unwrap().unwrap());
-}
-
-#[test]
 fn first_of_two_callers_wins() {
     for shares_a_client in [true, false] {
         let server = RedisServer::start();
@@ -77,7 +68,7 @@ fn first_of_two_callers_wins() {
 }
 
 #[test]
-fn new_client_breaks_a_lock_after_the_period() {
+fn lock_is_broken_after_the_period() {
     let server = RedisServer::start();
     let token = block_on(lock_soon(&observer(&server).mutex("x").ttl(HOUR)).leak()).unwrap();
     let began = clock::now();
@@ -88,39 +79,53 @@ fn new_client_breaks_a_lock_after_the_period() {
 }
 
 #[test]
-fn active_client_keeps_its_limits() {
+fn active_client_waits_beyond_its_limits() {
     let server = RedisServer::start();
     let locks = active_client(&server);
-    server.begin_default_grace(HOUR);
+    let began = clock::now();
+    server.begin_default_grace(ms(3_000));
     disconnect_clients(&server);
-    // The first refusal is `Unknown` if its call has also sent a claim on the closed connection.
-    await_refusal(&locks, "x");
+    // A request on the closed connection may fail.
+    eventually("it has reconnected", || block_on(locks.show("x")).is_ok());
+    let is_granted: [&(dyn Fn() -> bool + Sync); 3] = [
+        &|| in_time("the period ends", locks.mutex("a").try_lock()).unwrap().is_some(),
+        &|| in_time("the period ends", locks.mutex("b").lock_for(ms(1_000))).unwrap().is_some(),
+        &|| in_time("the period ends", locks.all(["c", "d"]).try_lock()).unwrap().is_some(),
+    ];
+    thread::scope(|scope| {
+        for is_granted in is_granted {
+            scope.spawn(move || assert!(is_granted() && clock::now().since(began) >= ms(2_990)));
+        }
+    });
+}
+
+#[test]
+fn calls_beyond_the_lock_and_its_queue_are_turned_away_during_the_period() {
+    let server = RedisServer::start();
+    server.begin_default_grace(HOUR);
+    let locks = connect(&server.url());
+    let (mutex, set) = (locks.mutex("x").max_queue(3), locks.all(["y", "z"]).max_queue(3));
+    let single = (0..12).map(|_| mutex.lock().map_ok(drop).boxed());
+    let mut calls: FuturesUnordered<_> =
+        single.chain((0..12).map(|_| set.lock().map_ok(drop).boxed())).collect();
+    for _ in 0..16 {
+        let error = in_time("a call is turned away", calls.next()).unwrap().unwrap_err();
+        assert!(
+            error.kind() == ErrorKind::QueueFull && error.to_string().contains("grace period"),
+            "{error}"
+        );
+    }
+    for name in ["x", "y", "z"] {
+        assert!(in_time("the try is turned away", locks.mutex(name).try_lock()).unwrap().is_none());
+    }
+    assert!(calls.next().now_or_never().is_none(), "four wait for each");
+
+    drop(calls);
     let refusal = await_refusal(&locks, "x");
     assert!(
         refusal.kind() == ErrorKind::Unavailable && refusal.to_string().contains("grace=off"),
         "{refusal}"
     );
-    for error in [
-        in_time("the limit ends", locks.mutex("x").lock_for(ms(200))).unwrap_err(),
-        in_time("the limit ends", locks.mutex("x").max_wait(ms(200)).lock()).unwrap_err(),
-        in_time("the call returns", locks.all(["x", "y"]).try_lock()).unwrap_err(),
-    ] {
-        assert!(error.grace_left() > Some(HOUR / 2), "{error}");
-    }
-}
-
-#[test]
-fn period_does_not_renew_the_limit_of_a_waiter() {
-    let server = RedisServer::start();
-    let _holder = lock_soon(&connect(&server.url()).mutex("x").ttl(HOUR));
-    let wait = connect(&server.url()).mutex("x").lock_for(ms(5_000));
-    let waiter = thread::spawn(move || block_on(wait));
-    let watcher = observer(&server);
-    eventually("it waits", || waiter.is_finished() || block_on(watcher.show("x")).unwrap().waiters == 1);
-    server.begin_default_grace(HOUR);
-    disconnect_clients(&server);
-    eventually("its limit ends", || waiter.is_finished());
-    assert!(!matches!(waiter.join().unwrap(), Ok(Some(_))));
 }
 
 #[test]

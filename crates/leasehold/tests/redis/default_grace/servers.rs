@@ -58,6 +58,23 @@ fn length_depends_on_the_cause() {
 }
 
 #[test]
+fn master_that_restarts_from_its_snapshot_does_not_look_promoted() {
+    let (mut master, _replica) = master_and_replica();
+    master.cli(&["SAVE"]);
+    master.restart();
+    assert_period(&master.url(), "has restarted", "3s");
+}
+
+#[test]
+fn replica_that_never_reached_its_master_looks_promoted() {
+    let mut master = RedisServer::start();
+    master.kill9();
+    let replica = RedisServer::builder().fresh().replica_of(master.port()).start();
+    promote(&replica);
+    assert_period(&replica.url(), "has taken over", "6s");
+}
+
+#[test]
 fn flushes_and_new_replicas_cause_no_period() {
     let server = RedisServer::fresh();
     await_end(&server.url());
