@@ -163,7 +163,7 @@ def stores(plan: Plan) -> list[str]:
         return install.ALL_STORES
     if OPEN_LOOP & set(plan):
         return install.OPEN_LOOP_FEATURES
-    postgres = ["postgres"] if GRACE & set(plan) else []
+    postgres = ["postgres"] if {*GRACE, "faults"} & set(plan) else []
     return postgres + (install.CONSUL_FEATURES if CONSUL & set(plan) else [])
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from . import network, sites
-from .clients import Client
+from .clients import Client, library_of
 from .results import Metrics
 from .run import Run
 
@@ -91,14 +91,23 @@ class Trial:
         # The servers that the fault hits.
         self.victims: list[sites.Node] = []
         # The URLs of each row, and its recovery unless the store goes on working.
-        self.stores: dict[str, tuple[list[str], Recovery | None]] = dict.fromkeys(names, self.redis())
+        self.stores: dict[str, tuple[list[str], Recovery | None]] = dict.fromkeys(
+            (name for name in names if name == library_of(name)), self.redis()
+        )
         if "redsync" in names:
             self.add_redlock()
         if "leasehold" in names:
             self.stores["leasehold, PostgreSQL"] = self.postgres(template)
+        # The clients of each row's holder and rival.
+        sides = {row: (row.partition(",")[0],) * 2 for row in self.stores}
+        for row, earlier in itertools.product([*sides], names):
+            if sides[row][0] == library_of(earlier) != earlier:
+                for side, pair in ("holder", (earlier, "leasehold")), ("rival", ("leasehold", earlier)):
+                    mixed = f"{row}, {side} {earlier}"
+                    sides[mixed], self.stores[mixed] = pair, self.stores[row]
         with STARTING:
-            self.holders = {row: self.player(row, self.near) for row in self.stores}
-            self.rivals = {row: self.player(row, self.far) for row in self.stores}
+            self.holders = {row: self.player(row, holder, self.near) for row, (holder, _) in sides.items()}
+            self.rivals = {row: self.player(row, rival, self.far) for row, (_, rival) in sides.items()}
             for player in (*self.holders.values(), *self.rivals.values()):
                 player.warm_up()
 
@@ -128,11 +137,10 @@ class Trial:
         standby = sites.Postgres(self.hosts[1], template, self.stack, primary.host)
         return [f"postgres://bench@{primary.host.address},{standby.host.address}/postgres"], standby.promote
 
-    def player(self, row: str, host: network.Host) -> Player:
-        library = row.partition(",")[0]
-        client = Client(library, self.stores[row][0], TTL, ":faults", host.command())
-        interval = 0 if library == "leasehold" else RENEWAL_INTERVAL
-        return Player(self.stack.enter_context(client), library, interval)
+    def player(self, row: str, name: str, host: network.Host) -> Player:
+        client = Client(name, self.stores[row][0], TTL, ":faults", host.command())
+        interval = 0 if library_of(name) == "leasehold" else RENEWAL_INTERVAL
+        return Player(self.stack.enter_context(client), row.replace(", ", "-").replace(" ", "-"), interval)
 
     def prepare(self) -> None:
         """Makes the snapshot or the replicas miss the holders' locks."""
