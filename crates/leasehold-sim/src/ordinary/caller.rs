@@ -46,7 +46,9 @@ async fn call(day: &Day, process: &Process, names: &'static [&'static str]) {
     };
     let outcome = cancellable(polled_late(day, Box::pin(lock(process, names, mode, style)), on_late)).await;
     // A waiter that is not polled keeps the node of a quorum that it was handed. It takes two to block a majority.
-    let may_be_split = (style == Style::Try || names.len() > 1) && day.wants.neglected_rivals(call) >= 2;
+    // A set does not queue, and its limit may pass before it has seen that those two have stalled.
+    let is_limited_set = matches!(style, Style::Limited(_)) && names.len() > 1;
+    let may_be_split = is_limited_set && day.wants.neglected_rivals(call) >= 2;
     let outcome = outcome.filter(|it| !(may_be_split && it.as_ref().is_err_and(is_split_vote)));
     match outcome.and_then(|it| succeeded("lock", it)) {
         Some(Some(guards)) => {

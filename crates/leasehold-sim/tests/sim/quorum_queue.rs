@@ -495,12 +495,41 @@ fn distant_waiter_that_is_handed_its_node_at_its_limit_has_time_for_a_round() {
     });
 }
 
+/// Hands one node to the first of this many waiters, none of which is ever polled again.
+async fn hand_to_a_hung_waiter(node: usize, waiters: usize) {
+    on(Layout::Node(node), async move |it| {
+        let held = take(&*it.store, &claim("a", secs(30))).await;
+        for _ in 0..waiters {
+            enqueue(&*it.store, &claim("a", secs(30)).with_queue(true)).await;
+        }
+        it.store.release(&held).await.unwrap();
+    })
+    .await;
+}
+
 #[test]
-fn split_vote_with_rivals_that_never_yield_is_unknown() {
+fn try_finds_a_lock_busy_whose_nodes_are_split_between_hung_waiters() {
+    // With the shorter TTL, a call ends before it can tell that a rival has stalled.
+    for (waiters, ttl) in [(1, secs(30)), (2, secs(30)), (1, ms(600))] {
+        for taken in [[1, 2], [0, 1]] {
+            with_fleet(3, async move |fleet| {
+                let client = fleet.client().await;
+                join_all(taken.map(|node| hand_to_a_hung_waiter(node, waiters))).await;
+                let began = elapsed();
+                let tried = client.run(async move |it| it.locks.mutex("a").ttl(ttl).try_lock().await).await;
+                assert!(matches!(tried, Ok(None)), "{taken:?}, {waiters} waiters, {ttl:?}: {tried:?}");
+                assert!(elapsed() < began + secs(1));
+            });
+        }
+    }
+}
+
+#[test]
+fn set_finds_a_lock_busy_whose_nodes_stay_split_until_its_limit() {
     with_fleet(3, async |fleet| {
         join(occupy(1, FOREVER), occupy(2, FOREVER)).await;
-        assert_eq!(try_lock(&fleet.client().await).await.unwrap_err().kind(), ErrorKind::Unknown);
-        assert!(elapsed() < secs(3));
+        let locking = fleet.client().await.run(async |it| it.locks.all(["a", "b"]).lock_for(secs(3)).await);
+        assert!(locking.await.unwrap().is_none());
     });
 }
 

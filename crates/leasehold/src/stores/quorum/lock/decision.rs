@@ -39,7 +39,7 @@ pub(crate) enum Step {
     Stay(usize),
     /// Release everything, and report the holder or the nodes' errors.
     Lose,
-    /// Release everything, and report that nobody has a majority.
+    /// Release everything, and report that the vote is undecided, so that the claim is sent again.
     Draw,
 }
 
@@ -112,8 +112,11 @@ impl Situation<'_> {
             Step::Yield
         } else if self.tally.has_majority() {
             Step::Win
-        } else {
+        } else if self.may_be_won_soon(has_time) {
             Step::Draw
+        } else {
+            // Claims that keep their nodes make the lock busy, as a dead holder or an unpolled waiter does on one server.
+            Step::Lose
         }
     }
 
@@ -146,6 +149,20 @@ impl Situation<'_> {
     /// Whether "busy" is the truth: a rival may have a majority, the lock is being passed on, or no node is free.
     fn is_in_use(&self) -> bool {
         self.may_have_holder() || self.is_being_passed_on() || self.queue_node().is_none()
+    }
+
+    /// Whether a split vote may still be won by this claim. If such a claim reported a busy lock, its rivals could do
+    /// the same, and all would skip their work.
+    fn may_be_won_soon(&self, has_time: bool) -> bool {
+        if !self.tally.nodes_with_leftovers().is_empty() {
+            return true;
+        }
+        if has_time || self.contested().next().is_none() {
+            // The claim has not been cut short: it has given its rivals all the time that they get.
+            return false;
+        }
+        // With a very short TTL, a call never lasts long enough to see a rival stall.
+        self.is_caller_leaving() || self.time_limit() >= STALL_TIMEOUT
     }
 
     fn may_have_holder(&self) -> bool {
@@ -271,11 +288,13 @@ mod tests {
         ChangedHands(usize),
         /// The caller's limit is 100 ms.
         Hurried,
+        /// The TTL is 600 ms.
+        ShortTtl,
         RivalInsists,
         /// The call has used a quarter of the TTL.
         Late,
     }
-    use Fact::{ChangedHands, Hurried, Is, Late, Note, RivalInsists, Stalled, Waits};
+    use Fact::{ChangedHands, Hurried, Is, Late, Note, RivalInsists, ShortTtl, Stalled, Waits};
 
     /// The votes, the milliseconds for which nothing has changed, and the step.
     const CASES: &[(&str, u64, &[Fact], Step)] = &[
@@ -314,7 +333,12 @@ mod tests {
         ("a+b", 0, &[], Yield),
         ("a+b", 0, &[ChangedHands(0)], Lose),
         ("a+b", 1000, &[], Draw),
-        ("+ab", 0, &[Stalled(1), Stalled(2)], Draw),
+        ("a+b", 50, &[Hurried], Draw),
+        ("a+b", 150, &[ShortTtl], Lose),
+        ("+ab", 0, &[Stalled(1), Stalled(2)], Lose),
+        ("+ab", 50, &[Hurried, Stalled(1), Stalled(2)], Lose),
+        ("+AB", 0, &[], Lose),
+        ("+lb", 0, &[Stalled(1), Stalled(2)], Draw),
         ("+ab", 0, &[Waits, Stalled(1), Stalled(2)], Join(1)),
         ("abc", 0, &[Stalled(0), Stalled(1), Stalled(2)], Lose),
         // A lagging node may decide it.
@@ -354,8 +378,9 @@ mod tests {
     fn each_situation_has_its_step() {
         for (votes, millis, facts, step) in CASES {
             let time_left = if facts.contains(&Hurried) { Duration::from_millis(100) } else { Duration::MAX };
+            let ttl = if facts.contains(&ShortTtl) { Duration::from_millis(600) } else { claim().ttl };
             let mut situation = Situation {
-                claim: &Claim { time_left, ..claim().with_queue(facts.contains(&Waits)) },
+                claim: &Claim { ttl, time_left, ..claim().with_queue(facts.contains(&Waits)) },
                 role: Role::Newcomer,
                 has_waited: facts.iter().any(|fact| matches!(fact, Is(_))),
                 tally: &tally(votes),
@@ -376,7 +401,7 @@ mod tests {
                     ChangedHands(node) => situation.changed_hands.push(node),
                     RivalInsists => situation.rival_insists = true,
                     Late => situation.elapsed = claim().ttl / 4,
-                    Waits | Hurried => {}
+                    Waits | Hurried | ShortTtl => {}
                 }
             }
             assert_eq!(situation.decide(), *step, "{votes} after {millis} ms, {facts:?}");

@@ -419,12 +419,12 @@ impl<'a> Voting<'a> {
         self.tally.verdict(&self.quorum.locations(), may_hold)
     }
 
-    /// Like [`lose`](Self::lose), when no rival has a majority either.
+    /// Like [`lose`](Self::lose), when no rival has a majority either, and the claim might still get one.
     pub(crate) async fn draw(&mut self) -> Result<Acquired> {
         let _busy = self.lose().await?;
         let votes = self.tally.describe(&self.quorum.locations());
         Err(Error::unknown(format!("the nodes are split between claims, and none has a majority: {votes}"))
-            .advise("try again; claims whose processes have died expire within their TTL"))
+            .advise("try again, or allow more time"))
     }
 
     /// Ends the attempt, and releases it in the background.
