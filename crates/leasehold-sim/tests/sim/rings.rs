@@ -4,18 +4,20 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use futures_util::future::join;
+use futures_util::future::{join, join3};
 use leasehold::admin::{Query, Record};
 use leasehold::clock::sleep;
 use leasehold::store::{Claim, Held, Name, Renewal, Store as _};
 use leasehold::stores::ring::{Node, RingStore};
 use leasehold::{ErrorKind, FencingToken, Locks, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
-use leasehold_sim::network::{set_distance, take_down};
+use leasehold_sim::network::Fate::{Delivered, Lost};
+use leasehold_sim::network::{script, set_distance, take_down};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scheduler::Executor;
 use leasehold_sim::scripted;
+use leasehold_sim::stores::memory::Memory;
 use leasehold_sim::stores::redis::Redis;
 
 use crate::claims::{claim, nodes, on, quorum, ring, take};
@@ -211,6 +213,78 @@ fn listing_reports_a_note_that_the_new_node_keeps_refusing() {
             assert!(!it.locks.notes().await.unwrap_err().needs_new_claim());
         })
         .await;
+    });
+}
+
+fn ring_of_quorums() -> Layout {
+    Layout::ring(quorum(0), quorum(3))
+}
+
+async fn write_note(it: Rc<Process>) {
+    it.locks.write_note("a", "k", &Record::default(), secs(600)).await.unwrap();
+}
+
+async fn has_note(layout: Layout) -> bool {
+    Process::start(layout).await.run(async |it| it.locks.note("a", "k").await.unwrap().is_some()).await
+}
+
+/// Erases the note slowly on the `old` quorum, while another process keeps reading and listing it.
+async fn erase_beside_a_reader(eraser: &Rc<Process>, old: &[Rc<Memory>]) {
+    let reader = Process::start(ring_of_quorums()).await;
+    for node in old {
+        set_distance(eraser.machine, node.machine, ms(50));
+    }
+    let erase = eraser.run(async |it| it.locks.erase_note("a", "k").await.unwrap());
+    let read = reader.run(async |it| {
+        for _ in 0..100 {
+            it.locks.note("a", "k").await.unwrap();
+            sleep(ms(10)).await;
+        }
+    });
+    let list = reader.run(async |it| {
+        for _ in 0..100 {
+            it.locks.notes().await?;
+            sleep(ms(10)).await;
+        }
+        it.locks.notes().await
+    });
+    let listed = join3(erase, read, list).await.2;
+    assert!(!has_note(quorum(0)).await && !has_note(quorum(3)).await, "the note is back");
+    assert_eq!(listed.unwrap(), []);
+}
+
+#[test]
+fn reader_does_not_bring_back_a_note_that_its_writer_erases_on_quorums() {
+    scripted(async {
+        let nodes = nodes::<6>();
+        let writer = Process::start(ring_of_quorums()).await;
+        writer.run(write_note).await;
+        erase_beside_a_reader(&writer, &nodes[..3]).await;
+    });
+}
+
+#[test]
+fn repeated_copy_does_not_bring_back_a_note_that_is_erased_on_quorums() {
+    scripted(async {
+        let nodes = nodes::<6>();
+        on(quorum(0), write_note).await;
+        erase_beside_a_reader(&Process::start(ring_of_quorums()).await, &nodes[..3]).await;
+    });
+}
+
+#[test]
+fn listing_completes_a_copy_that_has_failed_on_a_quorum() {
+    scripted(async {
+        let nodes = nodes::<6>();
+        on(quorum(0), write_note).await;
+        for node in &nodes[4..] {
+            script(node.machine, [Delivered, Lost]);
+        }
+        assert!(has_note(ring_of_quorums()).await);
+        assert!(!has_note(quorum(3)).await);
+        take_down(nodes[5].machine, secs(60));
+        on(ring_of_quorums(), async |it| assert_eq!(it.locks.notes().await.unwrap().len(), 1)).await;
+        assert!(has_note(quorum(3)).await);
     });
 }
 

@@ -119,6 +119,8 @@ pub struct Claim {
     pub(crate) tenure: Option<Arc<Tenure>>,
     /// Whether its lease may be longer than the grace period.
     pub(crate) beyond_grace: bool,
+    /// Whether it is the copy of a note that a changing ring has read on its other node. Many clients may send it.
+    pub(crate) is_copy: bool,
     /// For how long the caller awaits the reply. A store that takes several rounds tries to finish in that time.
     pub(crate) time_left: Duration,
     /// For how long the claim leaves a free lock to earlier waiters, on a store whose queue is only advisory.
@@ -143,6 +145,7 @@ impl Claim {
             record: Arc::from("{}"),
             tenure: None,
             beyond_grace: false,
+            is_copy: false,
             time_left: Duration::MAX,
             patience: Duration::ZERO,
         }

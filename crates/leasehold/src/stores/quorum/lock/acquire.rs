@@ -27,6 +27,9 @@ impl Quorum {
         check_ttl_of(&self.guarantees(), &claim.name, claim.ttl, claim.beyond_grace)?;
         // A release that has already looked for the claim's attempt would miss a new one.
         self.ledger.check_live(claim.id)?;
+        if claim.is_copy {
+            return Box::pin(self.copy_note(claim)).await;
+        }
         self.submit(claim).await
     }
 

@@ -2,6 +2,7 @@
 
 mod acquire;
 mod admission;
+mod copy;
 mod decision;
 mod release;
 mod revoke;

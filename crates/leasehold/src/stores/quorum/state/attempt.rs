@@ -364,8 +364,10 @@ impl Attempt {
             leg.state.release(held.suspect);
             (held, *leg)
         };
+        // On a changing ring, any reader may send a note's claim again, so its release always leaves a tombstone.
+        let suspect = held.suspect || held.name.is_note();
         let reply = if force || node.is_in_service() {
-            node.release(&held).await
+            node.release(&Held { suspect, ..held.clone() }).await
         } else {
             Err(Error::new(ErrorKind::Unavailable, "set aside"))
         };

@@ -18,8 +18,8 @@ pub(crate) async fn ensure_copied(pair: Pair<'_>, name: &Name) -> Result<()> {
     let deadline = clock::now().plus(ERASURE_TIMEOUT);
     loop {
         match read_and_copy(pair, name).await?.1 {
-            // A note is erased on one node after the other, and meanwhile the first refuses a copy. The refusal
-            // does not prove an erasure, because a failed copy to a quorum leaves the same tombstone.
+            // A note is erased on one node after the other, and meanwhile the first refuses a copy. If it keeps
+            // refusing, the erasure has failed halfway.
             Err(error) if error.needs_new_claim() && clock::now() < deadline => {
                 clock::sleep(ERASURE_POLL).await;
             }
@@ -56,6 +56,6 @@ async fn copy(source: &LockView, present: Option<Holder>, target: &dyn Store) ->
         Claim::new(source.name.clone(), *id, (*left).clamp(guarantees.least_ttl, guarantees.most_note_ttl()))
             .with_binding(Binding::Expiry)
             .with_record(record.encode().into());
-    let claim = Claim { on_node: true, ballot: *token, ..claim };
+    let claim = Claim { on_node: true, is_copy: true, ballot: *token, ..claim };
     note::swap_claim(target, present.and_then(|present| present.id), &claim).await.map(drop)
 }
