@@ -16,6 +16,13 @@ locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
 account = locks.mutex("lock:account:{account_id}", wait=0, beyond_grace=True)
 
 PASSING = (pyleasehold.Busy, pyleasehold.LockLost, pyleasehold.Unavailable, pyleasehold.OutcomeUnknown)
+# Every task that takes a lock needs this, because locking fails while the store is down.
+RETRY = {
+    "autoretry_for": PASSING,
+    "retry_backoff": True,
+    # A broker on the same Redis is down too, so `retry_policy` keeps trying to queue the retry, for a minute.
+    "retry_kwargs": {"max_retries": 12, "retry_policy": {"max_retries": 300}},
+}
 
 
 @worker_process_shutdown.connect
@@ -29,7 +36,7 @@ def settle(account_id: int, held: pyleasehold.Held) -> None:
 
 
 # Each attempt takes the lock anew, and nothing is held in between.
-@app.task(autoretry_for=PASSING, retry_backoff=True, max_retries=12)
+@app.task(**RETRY)
 @account
 def settle_account(account_id: int) -> None:
     settle(account_id, pyleasehold.current())
@@ -47,12 +54,13 @@ def queue_once(account_id: int) -> None:
         raise
 
 
-@app.task
+# After an outage, a retry uses the handle again. A new task would find the lock busy until the handle expires.
+@app.task(**RETRY)
 def settle_handed_over(account_id: int, handle: str) -> None:
     try:
         with account.format(account_id=account_id).take_over(handle) as held:
             settle(account_id, held)
-    except PASSING:
+    except pyleasehold.LockLost:
         # A handle works once, and expires. If the message is late or comes again after a crash, or if the lock
         # is lost, the work is still due.
         settle_account.delay(account_id)

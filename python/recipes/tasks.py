@@ -15,6 +15,15 @@ from celery.signals import worker_process_shutdown
 app = Celery("tasks")
 locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
 
+PASSING = (pyleasehold.Busy, pyleasehold.LockLost, pyleasehold.Unavailable, pyleasehold.OutcomeUnknown)
+# Every task that takes a lock needs this, because locking fails while the store is down.
+RETRY = {
+    "autoretry_for": PASSING,
+    "retry_backoff": True,
+    # A broker on the same Redis is down too, so `retry_policy` keeps trying to queue the retry, for a minute.
+    "retry_kwargs": {"max_retries": 12, "retry_policy": {"max_retries": 300}},
+}
+
 
 @worker_process_shutdown.connect
 def close_locks(**_: object) -> None:
@@ -28,7 +37,7 @@ def synchronize(account_id, fencing_token):
 
 # The lock outlives a killed worker by at most `ttl`. Without `max_hold`, a task that hangs would make all later
 # ones skip. It does not stop the task, so set Celery's `task_time_limit` below it.
-@app.task(bind=True, max_retries=None)
+@app.task(bind=True, max_retries=None, **RETRY)
 def sync_account(task: Task, account_id: int) -> str | None:
     lock = locks.mutex(f"lock:sync:{account_id}", ttl=10, max_hold=3600, label=task.request.id)
     if held := lock.try_acquire():

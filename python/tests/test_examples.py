@@ -65,6 +65,7 @@ def test_task_of_the_reference_commits_inside_the_lock_of_its_order(lock_world: 
 
     app = Celery(set_as_current=False)
     names = {"__name__": "shop", "app": app, "locks": locks, "transaction": SimpleNamespace(atomic=atomic)}
+    names["pyleasehold"] = pyleasehold
     page = (Path(__file__).parents[2] / "docs/reference/python.md").read_text()
     [code] = re.findall(r"```python,shown\n(.*?)```", page, re.DOTALL)
     exec(code, names)  # noqa: S102 - the manual's own code

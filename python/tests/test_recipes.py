@@ -391,6 +391,22 @@ def test_celery_task_with_an_expired_or_used_handle_is_queued_again(monkeypatch,
     assert (settled, queued) == ([8], [7, 8])
 
 
+def test_celery_task_uses_its_handle_again_after_an_outage(monkeypatch, lock_world):
+    import retries
+    from celery.exceptions import Retry
+
+    handles, settled, queued = [], [], []
+    monkeypatch.setattr(retries.settle_handed_over, "delay", lambda _, handle: handles.append(handle))
+    monkeypatch.setattr(retries.settle_handed_over, "retry", lambda **_: Retry())
+    monkeypatch.setattr(retries.settle_account, "delay", queued.append)
+    monkeypatch.setattr(retries, "settle", lambda account_id, _: settled.append(account_id))
+    retries.queue_once(7)
+    with lock_world.unavailable(), pytest.raises(Retry):
+        retries.settle_handed_over(7, handles[0])
+    retries.settle_handed_over(7, handles[0])
+    assert (settled, queued) == ([7], [])
+
+
 def test_scheduled_job_waits_for_the_store_and_keeps_its_lock_however_slow_it_is(monkeypatch, lock_world):
     scheduler = shortened("scheduler")
     start = lock_world.now

@@ -279,7 +279,7 @@ def periodic_task(source: Source, ledger: Ledger) -> Program:
     def worker() -> None:
         task.apply([7]).get()
 
-    return on_thread("lock:sync:7", worker)
+    return on_thread("lock:sync:7", worker, retries_loss=True)
 
 
 def retried_task(source: Source, ledger: Ledger) -> Program:
