@@ -4,6 +4,7 @@
 mod cron;
 mod last_release;
 mod migrations;
+mod ordinary;
 mod transactions;
 
 use std::fs;

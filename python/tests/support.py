@@ -12,8 +12,8 @@ import time
 TIMEOUT = 60
 
 
-def eventually(condition):
-    deadline = time.monotonic() + TIMEOUT
+def eventually(condition, timeout=TIMEOUT):
+    deadline = time.monotonic() + timeout
     while not (found := condition()):
         assert time.monotonic() < deadline, "the condition never held"
         time.sleep(0.02)

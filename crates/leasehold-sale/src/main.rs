@@ -1,4 +1,4 @@
-//! One replica of the shop in `scripts/test sale`.
+//! One replica of the shop in `scripts/test sale` and `scripts/test ordinary`.
 //!
 //! Its arguments are the example (`readme` or `control`), the URL of the locks, and the URL of the database. It serves
 //! `POST /buyers/{name}` until SIGTERM. It prints its port when it starts serving, and `stopped` when it stops.
