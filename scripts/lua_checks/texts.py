@@ -13,17 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 CRATE = Path("crates/leasehold")
 SOURCES = "src/stores/redis/lua"
 # What has changed on purpose since the last release, as replacements in its text. Empty this after a release.
-AMENDMENTS: dict[str, str] = {
-    # In a migrating slot, the client checks that the queue has moved, and the scripts do not.
-    "Join__refuse_split_queue(queue, claim, value, listed[1])": "",
-    "or BehindWaiter__may_be_split(claim, side)": "",
-    # The default grace period has reclaims too, so a revoked reader or permit holder always gets a tombstone.
-    "if GRACE_MS and mode then\n    redis.call(": "if mode then\n    (GRACE_MS and redis.call or redis.pcall)(",
-    # Reclaims come in batches, so the reply for one hold is a list.
-    "-- leasehold: reclaim\n": "local function reclaim()\n",
-    "replace(value, marks) end\nreturn grace": """replace(value, marks) end return grace end
-        local reply = reclaim() return type(reply) == 'number' and {reply} or reply""",
-}
+AMENDMENTS: dict[str, str] = {}
 VARIANTS = ["server", "cluster", "grace", "brief"]
 
 Texts = dict[tuple[str, str], str]

@@ -11,6 +11,7 @@ use leasehold_chaos::on_every_store;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::site::{Kind, Site};
+use rustix::process::Signal;
 
 use crate::common::{
     LEASEHOLD, Running, TestEnv, eventually, json_lines, new_session, parse_json, read_until, text,
@@ -103,7 +104,6 @@ fn handle_passes_on(first: &Host<'_>, second: &Host<'_>) {
     first.exits(0, "run -n handed -- true");
 }
 
-/// Today's command records its user, and the release does not.
 fn request_and_break_are_understood(first: &Host<'_>, second: &Host<'_>) {
     let mut holder = Running::start(first.command("hold --ttl 15s stuck"));
     let token = holder.first_line.split('\t').nth(1).unwrap().to_owned();
@@ -116,8 +116,7 @@ fn request_and_break_are_understood(first: &Host<'_>, second: &Host<'_>) {
     let shown = parse_json(first.exits(0, "show --json stuck").as_bytes());
     assert_eq!(shown["broken"]["reason"], "hangs");
     first.exits(124, "run -n stuck -- true");
-    let today = Host { program: LEASEHOLD, env: first.env };
-    if let Some(handle) = parse_json(today.exits(0, "show --json stuck").as_bytes())["handle"].as_str() {
+    if let Some(handle) = shown["handle"].as_str() {
         first.exits(0, &format!("release {handle}"));
         first.exits(0, "run -w 60s stuck -- true");
     }
@@ -129,7 +128,7 @@ fn job_runs_once(first: &Host<'_>, second: &Host<'_>) {
     assert_eq!(second.exits(0, job), "");
     assert!(second.exits(0, "jobs history report").contains(&token.to_string()));
     second.exits(0, "once check report --within 1h");
-    // The last release keeps no longer period on Consul. Its start is far from now.
+    // The period's start is far from now.
     let hour = (leasehold::clock::wall().as_secs() / 3600 + 12) % 24;
     let job = &format!("run --once-per 1day --period-start {hour:02}:00 periodic -- echo ran");
     assert_eq!([first, second].map(|host| host.exits(0, job)), ["ran", ""]);
@@ -158,7 +157,7 @@ fn declaration_is_shared(first: &Host<'_>, second: &Host<'_>) {
     assert_eq!([second, first].map(run), ["", ""]);
 }
 
-/// Today's command stores a run's claim in the history, and the release does not. Each sees and stops the other's run.
+/// Each version sees and stops the other's run.
 fn running_job_is_shared(first: &Host<'_>, second: &Host<'_>) {
     let states = |host: &Host<'_>| -> Vec<String> {
         let runs = json_lines(host.exits(0, "jobs history --json watched").as_bytes());
@@ -448,30 +447,43 @@ fn upgrade_and_roll_back(options: &str) {
         hosts[1].exits(124, "run -n --ttl=10s a -- true");
         hosts[0].exits(124, "run -n --ttl=10s b -- true");
         server.restart();
-        // The release neither reclaims a lock nor waits for a reclaim without the option.
-        let is_protected = |host: &Host<'_>| !options.is_empty() || host.program == LEASEHOLD;
-        for ((job, name), [host, other]) in
-            jobs.into_iter().zip(["a", "b"]).zip([hosts, [hosts[1], hosts[0]]])
-        {
-            let token = job.first_line.parse().unwrap();
+        for ((job, name), other) in jobs.into_iter().zip(["a", "b"]).zip([hosts[1], hosts[0]]) {
+            eventually("the lock is reclaimed", || server.cli(&["GET", name]).contains(&job.first_line));
+            other.exits(124, &format!("run -n --ttl=10s {name} -- true"));
+            let token = finish(job);
             assert!(token > last_token);
             last_token = token;
-            if is_protected(host) {
-                eventually("the lock is reclaimed", || server.cli(&["GET", name]).contains(&job.first_line));
-                other.exits(124, &format!("run -n --ttl=10s {name} -- true"));
-                finish(job);
-            } else {
-                // Waiting would close its input, which ends the job.
-                let mut job = job;
-                eventually("the job is stopped", || job.child.try_wait().unwrap().is_some());
-                job.exits(123);
-            }
         }
         for host in hosts {
             host.exits(0, "doctor");
         }
     }
     assert_eq!(old.exits(0, "ls --json"), "");
+}
+
+/// The rival reaches the restarted server first, so the holder reclaims in a period that the other version has begun.
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn holder_keeps_its_lock_from_the_other_version_through_a_restart() {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    for programs in [[released.as_str(), LEASEHOLD], [LEASEHOLD, released.as_str()]] {
+        let mut server = RedisServer::start();
+        // The server returns with this snapshot, which lacks the lock.
+        server.cli(&["SAVE"]);
+        let env = TestEnv::with_store(server.url());
+        let [holder, rival] = programs.map(|program| Host { program, env: &env });
+        let job = Running::start(holder.job("x"));
+        job.signal(Signal::STOP);
+        server.restart();
+        assert_eq!(server.cli(&["EXISTS", "x"]), "0");
+
+        let attempt = rival.command("run -n x -- true").spawn().unwrap();
+        eventually("the rival has begun a grace period", || server.has_begun_default_grace());
+        job.signal(Signal::CONT);
+        let output = attempt.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(124), "{}: {output:?}", rival.program);
+        assert!(finish(job) < finish(Running::start(rival.job("x"))));
+    }
 }
 
 #[test]
@@ -503,7 +515,7 @@ fn shares_a_grace_on_postgres() {
     });
 }
 
-/// The release has created the schema, and goes on using it beside the record of the default grace period.
+/// The release has created the schema. The standby lacks the locks of both versions, and each tries to get the other's.
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
 fn upgrades_and_rolls_back_through_a_promotion() {
@@ -522,14 +534,18 @@ fn upgrades_and_rolls_back_through_a_promotion() {
     lock_passes_on(&new, &old);
     standby.catch_up_with(&primary);
     standby.stop();
-    let job = Running::start(new.job("a"));
+    let jobs = [new.job("a"), old.job("b")].map(Running::start);
     primary.kill9();
     standby.restart();
     standby.promote();
-    eventually("the lock is reclaimed", || old.exits(0, "show --json a").contains(&job.first_line));
-    old.exits(124, "run -n a -- true");
-    old.exits(0, "run -n b -- true");
-    finish(job);
+    let rivals = [old.command("run -n a -- true"), new.command("run -n b -- true")];
+    for rival in rivals.map(|mut rival| rival.spawn().unwrap()) {
+        let output = rival.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(124), "{output:?}");
+    }
+    for job in jobs {
+        finish(job);
+    }
     old.exits(0, "run -n a -- true");
     old.exits(0, "doctor");
     assert_eq!(old.exits(0, "ls --json"), "");
