@@ -46,6 +46,8 @@ tests:
     input_series:
       - series: leasehold_run_exit_code{lock="a",command="run"}
         values: 123x10
+      - series: leasehold_run_lost_lock{lock="a",command="run"}
+        values: 1x10
     alert_rule_test:
       - eval_time: 1m
         alertname: LeaseholdRunLostItsLock

@@ -62,8 +62,8 @@ groups:
           summary: "{{ $labels.lock }} on {{ $labels.store }} has waiters, but no scraped process holds it"
           description: "Its holder has crashed and left a long lease, is stuck and not being scraped, or is another program. Start with `leasehold show NAME`."
       - alert: LeaseholdRunLostItsLock
-        # A command can exit 123 by itself, as xargs does. Versions up to 0.1.9 do not export the second gauge.
-        expr: max by (lock, command) (leasehold_run_exit_code == 123 unless leasehold_run_lost_lock == 0)
+        # A command can exit 123 by itself, as xargs does.
+        expr: max by (lock, command) (leasehold_run_exit_code == 123 and leasehold_run_lost_lock == 1)
         labels:
           severity: critical
         annotations:

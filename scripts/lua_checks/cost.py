@@ -25,7 +25,7 @@ PLAIN_LOCK = {
     "acquire": "return redis.call('SET', KEYS[1], 'id', 'NX', 'PX', 30000)",
     "release": "if redis.call('GET', KEYS[1]) == 'id' then return redis.call('DEL', KEYS[1]) end",
 }
-PROCESSES = [f"leasehold:push:{n:032x}:2" for n in range(4)]
+PROCESSES = [f"leasehold:push:{n:032x}" for n in range(4)]
 CALLGRIND = ["valgrind", "-q", "--tool=callgrind", "--callgrind-out-file=counts"]
 CALLGRIND += ["--toggle-collect=evalShaCommand", "--dump-before=echoCommand"]
 

@@ -21,12 +21,6 @@ enum Client {
     AllPermits,
     NoLockDelay,
     Durable,
-    /// Only if `LEASEHOLD_TEST_RELEASED_COMMAND` names that build.
-    Released,
-}
-
-fn released_command() -> Option<String> {
-    std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").ok()
 }
 
 impl Client {
@@ -37,9 +31,6 @@ impl Client {
             Self::AllPermits => ("?durable_sessions=no", &["--permits=2", "--take=2"]),
             Self::NoLockDelay => ("?durable_sessions=no&lock_delay=0s", &[]),
             Self::Durable => ("", &[]),
-            Self::Released => {
-                return Job::start_with(released_command().unwrap(), host, &agent.url(), arguments);
-            }
         };
         Job::start(host, &format!("{}{query}", agent.url()), &[mode, arguments].concat())
     }
@@ -81,17 +72,14 @@ struct Races(Vec<(Client, Client, usize)>);
 
 impl Races {
     fn new() -> Self {
-        use Client::{AllPermits, NoLockDelay, Reader, Released, Writer};
-        let mut pairs = vec![
+        use Client::{AllPermits, NoLockDelay, Reader, Writer};
+        let pairs = [
             (Writer, Writer),
             (Writer, Reader),
             (Writer, NoLockDelay),
             (Reader, Writer),
             (AllPermits, AllPermits),
         ];
-        if released_command().is_some() {
-            pairs.extend([(Writer, Released), (Reader, Released), (Released, Released)]);
-        }
         Self(pairs.into_iter().map(|(holder, rival)| (holder, rival, 0)).collect())
     }
 
@@ -123,11 +111,8 @@ impl Races {
         println!("overlaps after {} runs: {:?}", run + 1, self.0);
     }
 
-    /// A released holder is only there for comparison.
     fn assert_no_overlap(&self) {
-        let is_safe =
-            self.0.iter().all(|(holder, _, count)| *count == 0 || matches!(holder, Client::Released));
-        assert!(is_safe, "{:?}", self.0);
+        assert!(self.0.iter().all(|(.., count)| *count == 0), "{:?}", self.0);
     }
 }
 

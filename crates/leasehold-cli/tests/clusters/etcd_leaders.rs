@@ -72,16 +72,9 @@ impl Holders {
     }
 }
 
-/// What a stall has done to clients without protection.
-struct Damage {
-    /// A lease was revoked although `etcdctl` kept it alive.
-    to_etcdctl: bool,
-    /// Two jobs of the build in `LEASEHOLD_TEST_RELEASED_COMMAND` overlapped.
-    to_last_release: bool,
-}
-
 /// Stalls the leader for longer than the TTL. One waiter is granted just before it returns, and one afterwards.
-fn stall(cluster: &EtcdCluster, version: Version, app: &Host, round: usize) -> Damage {
+/// Returns whether a lease was revoked although `etcdctl` kept it alive.
+fn stall(cluster: &EtcdCluster, version: Version, app: &Host, round: usize) -> bool {
     cluster.wait_until_healthy();
     let index = cluster.leader();
     let (leader, follower) = (&cluster.members[index], &cluster.members[(index + 1) % 3]);
@@ -89,20 +82,12 @@ fn stall(cluster: &EtcdCluster, version: Version, app: &Host, round: usize) -> D
         [index + round, index + 1].map(|first| format!("{}/{round}", url_from(cluster, first)));
     let rival = connect(&healthy_url).unwrap();
     let ttl = format!("--ttl={}s", TTL.as_secs());
-    let pair = |name: &str, start: &dyn Fn(&[&str]) -> Job| {
-        let holder = start(&[&ttl, name]);
+    let [early, late] = ["early", "late"].map(|name| {
+        let holder = Job::start(app, &url, &[&ttl, name]);
         holder.wait_until_working();
-        let waiter = start(&[&ttl, name]);
+        let waiter = Job::start(app, &url, &[&ttl, name]);
         eventually("the job waits", || rival.show(name).is_ok_and(|view| view.waiters == 1));
         (holder, waiter)
-    };
-    let [early, late] =
-        ["early", "late"].map(|name| pair(name, &|arguments| Job::start(app, &url, arguments)));
-    let released = std::env::var_os("LEASEHOLD_TEST_RELEASED_COMMAND").map(|program| {
-        let start = |ttl: &str| Job::start_with(&program, app, &healthy_url, &[ttl, "released"]);
-        let holder = start(&ttl);
-        holder.wait_until_working();
-        (holder, start("--ttl=30s"))
     });
     let granted = follower.etcdctl(&["lease", "grant", &TTL.as_secs().to_string()]);
     let lease = granted.split(' ').nth(1).unwrap();
@@ -127,7 +112,7 @@ fn stall(cluster: &EtcdCluster, version: Version, app: &Host, round: usize) -> D
     leader.resume();
     holders.work(Duration::from_secs(3), &rival);
 
-    let to_etcdctl = keep_alive().is_err_and(|error| error.contains("lease not found"));
+    let is_revoked = keep_alive().is_err_and(|error| error.contains("lease not found"));
     holders.assert_kept();
     assert_eq!(late.0.finish(), 0);
     for (holder, waiter) in [early, late] {
@@ -135,8 +120,7 @@ fn stall(cluster: &EtcdCluster, version: Version, app: &Host, round: usize) -> D
         assert_eq!((waiter.finish(), overlap(&holder, &waiter)), (0, Duration::ZERO));
         assert!(waiter.token() < holders.guards[0].fencing_token().get(), "the waiter lost its place");
     }
-    let to_last_release = released.is_some_and(|(holder, waiter)| !overlap(&holder, &waiter).is_zero());
-    Damage { to_etcdctl, to_last_release }
+    is_revoked
 }
 
 fn fifty_stalls(version: Version) {
@@ -146,7 +130,7 @@ fn fifty_stalls(version: Version) {
         EtcdServer::builder().version(version).threads(8).start_on(&net.hosts(&format!("etcd{number}"), 3))
     };
     let (clusters, app): (Vec<_>, _) = ((0..CLUSTERS).map(start).collect(), &net.host("app"));
-    let damage: Vec<Damage> = thread::scope(|scope| {
+    let outcomes: Vec<bool> = thread::scope(|scope| {
         let mut runs = Vec::new();
         for cluster in &clusters {
             let stalls = (0..STALLS_PER_CLUSTER).map(move |round| stall(cluster, version, app, round));
@@ -154,12 +138,8 @@ fn fifty_stalls(version: Version) {
         }
         runs.into_iter().flat_map(|run| run.join().unwrap()).collect()
     });
-    let revoked = damage.iter().filter(|it| it.to_etcdctl).count();
-    let overlaps = damage.iter().filter(|it| it.to_last_release).count();
-    println!(
-        "{version:?}: of {} stalls, {revoked} revoked a live lease; the last release, if given, overlapped in {overlaps}",
-        damage.len()
-    );
+    let revoked = outcomes.iter().filter(|is_revoked| **is_revoked).count();
+    println!("{version:?}: of {} stalls, {revoked} revoked a live lease", outcomes.len());
     assert!(revoked > 0 || !matches!(version, Version::V3_4), "the stalls were harmless");
 }
 

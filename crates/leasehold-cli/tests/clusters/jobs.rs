@@ -1,6 +1,5 @@
 //! Runs the command on a host, and measures when its jobs work.
 
-use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::path::PathBuf;
@@ -24,13 +23,9 @@ fn program() -> PathBuf {
 
 /// The command on a host, with this store.
 pub(crate) fn leasehold(host: &Host, url: &str) -> Command {
-    command(program(), host, url)
-}
-
-fn command(program: impl AsRef<OsStr>, host: &Host, url: &str) -> Command {
     let mut command = host.command("setsid");
     command
-        .arg(program)
+        .arg(program())
         .env("LEASEHOLD_STORE", url)
         .env("LEASEHOLD_CONFIG", "/dev/null")
         .stdin(Stdio::null());
@@ -46,14 +41,9 @@ pub(crate) struct Job {
 impl Job {
     /// Starts `leasehold run ARGUMENTS -- WORK`.
     pub(crate) fn start(host: &Host, url: &str, arguments: &[&str]) -> Self {
-        Self::start_with(program(), host, url, arguments)
-    }
-
-    /// The same with another build of the command.
-    pub(crate) fn start_with(program: impl AsRef<OsStr>, host: &Host, url: &str, arguments: &[&str]) -> Self {
         let folder = TempDir::new().unwrap();
         let file = |name| File::create(folder.path().join(name)).unwrap();
-        let mut command = command(program, host, url);
+        let mut command = leasehold(host, url);
         command.arg("run").args(arguments).args(["--", "bash", "-c", WORK]);
         command.stdin(Stdio::piped()).stdout(file("stdout")).stderr(file("stderr"));
         Self { runner: Mutex::new(command.spawn().unwrap()), folder }

@@ -259,14 +259,14 @@ fn grant_message_stays_on_a_master_that_may_not_count_subscribers() {
     let mut connection = redis::Client::open(replicas[0].url()).unwrap().get_connection().unwrap();
     let mut subscriber = connection.as_pubsub();
     subscriber.set_read_timeout(Some(ms(60_000))).unwrap();
-    // A waiter's channel ends like this, and that of a new connection's probe does not.
-    subscriber.psubscribe("leasehold:*:2").unwrap();
+    // A waiter's channel ends with a long id, and that of a new connection's probe does not.
+    subscriber.psubscribe("leasehold:*:????????*").unwrap();
     let holder = lock(&locks.mutex("a").ttl(HOUR));
     let waiter = Waiter::start(&locks.mutex("a").ttl(HOUR));
     unlock(holder);
     let guard = waiter.guard();
-    master.cli(&["PUBLISH", "leasehold:end:2", ""]);
-    assert_eq!(subscriber.get_message().unwrap().get_channel_name(), "leasehold:end:2");
+    master.cli(&["PUBLISH", "leasehold:end:of-the-test", ""]);
+    assert_eq!(subscriber.get_message().unwrap().get_channel_name(), "leasehold:end:of-the-test");
     assert!(
         replicas[0].cli(&["GET", "a"]).contains(&guard.claim_id().to_string()),
         "the grant is replicated"

@@ -107,7 +107,7 @@ fn removed_lock_counts_once_and_alerts_whenever_it_is_noticed() {
 
 #[test]
 #[ignore = "needs promtool"]
-fn own_exit_code_123_alerts_only_without_the_gauge() {
+fn own_exit_code_123_raises_no_alert() {
     let env = TestEnv::new();
     for script in [
         "$L run x -c 'echo a | xargs false'",
@@ -122,9 +122,6 @@ fn own_exit_code_123_alerts_only_without_the_gauge() {
         let metrics = file(&env, "m.prom");
         assert_eq!(losses(&metrics), [""; 0], "{script}");
         assert_rules_fire(RULES, &[(&metrics, 1)], &[]);
-        // As an older command writes it.
-        let older: Vec<_> = metrics.lines().filter(|it| !it.contains("leasehold_run_lost_lock")).collect();
-        assert_rules_fire(RULES, &[(&older.join("\n"), 1)], &["RunLostItsLock x"]);
     }
 }
 

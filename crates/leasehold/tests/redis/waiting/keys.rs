@@ -178,7 +178,6 @@ fn malformed_messages_are_ignored() {
     let (holder, first, second) = holder_and_two_waiters(&server);
     let entry = server.cli(&["LINDEX", QUEUE, "0"]);
     let claim = entry.split(' ').nth(1).unwrap();
-    assert!(entry.contains(":2 "), "the scripts of 0.1.11 need the channel's suffix: {entry}");
     for channel in server.cli(&["PUBSUB", "CHANNELS"]).lines() {
         for message in ["", "1", "garbage", "1 x y z", &format!("2 {claim} 9000000000000000 3000 1 a")] {
             assert_eq!(server.cli(&["PUBLISH", channel, message]), "1");

@@ -128,7 +128,7 @@ impl ConsulConfig {
                 }
                 self.datacenter = Some(name);
             }
-            // Clients of 0.1.11 need it, and may share their URL with this one.
+            // The upgrade to 0.2.0 has users add this to their URLs.
             "durable_jobs" => _ = FORM.yes_or_no(value, key)?,
             "durable_sessions" => self.has_durable_sessions = FORM.yes_or_no(value, key)?,
             "timeout" => self.timeout = FORM.duration(value, "timeout")?,

@@ -65,7 +65,7 @@ fn advance_clock(server: &PostgresServer, seconds: i64) {
     ));
 }
 
-/// A client that behaves like one of 0.1.11.
+/// A client that takes no part in the default grace period.
 fn unprotected(url: &str) -> Locks {
     connect(&format!("{url}?timeout=20s&grace=off"))
 }

@@ -27,8 +27,6 @@ use queue::{Occupancy, Queue};
 /// Set in the session of a grant that came from the queue. Its release checks the queue even if the lock's
 /// value has no queue mark.
 pub(crate) const HANDED_OFF: u64 = 1 << 63;
-/// Ends every channel name. Only the scripts of 0.1.11 read it: without it, they would not keep the queue in order.
-const CHANNEL_VERSION: &str = ":2";
 /// With more local waiters than this for a lock, the next claim is expected to queue.
 const CONTENDED_WAITERS: usize = 10;
 
@@ -114,13 +112,13 @@ impl Waiters {
 
     /// The channel of plain messages.
     pub(crate) fn plain_channel(&self) -> Arc<str> {
-        format!("leasehold:{}:{}{CHANNEL_VERSION}", self.kind, self.book.lock().inbox.plain_id).into()
+        format!("leasehold:{}:{}", self.kind, self.book.lock().inbox.plain_id).into()
     }
 
     /// The sharded channel in `slot`, which reaches only that slot's master and its replicas.
     pub(crate) fn channel_in(&self, slot: u16) -> Arc<str> {
         let id = &self.book.lock().inbox.sharded_id;
-        format!("leasehold:shard:{{{}}}{id}{CHANNEL_VERSION}", slot_tag(slot)).into()
+        format!("leasehold:shard:{{{}}}{id}", slot_tag(slot)).into()
     }
 
     /// Registers a claim that is about to be submitted and may queue.
