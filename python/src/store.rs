@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, UNIX_EPOCH};
 
-use leasehold::once::{Begun, PastRun, RunLog};
+use leasehold::once::{Begun, PastRun};
 use leasehold::store::Name;
 use leasehold::{Connector, Locks, MutexSet, admin, clock};
 use pyo3::IntoPyObjectExt as _;
@@ -165,11 +165,10 @@ impl Store {
         options: &Options,
         overdue_after: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Call> {
-        let (mutex, called) = (self.mutex(name, options)?, self.locks(name.py())?.clock().now());
+        let mutex = self.mutex(name, options)?;
         let limit = overdue_after.map(|limit| convert::duration(limit, "overdue_after")).transpose()?;
         Ok(until_exit(self.connected(), async move {
-            let guard = mutex.lock_for_job().await?;
-            let log = RunLog::start_since(&guard, called, limit).await?;
+            let (guard, log) = leasehold::internal::begin_recorded(&mutex, limit).await?;
             Ok(Hold::reply(guard, Some(Job::Recorded(log))))
         }))
     }

@@ -178,6 +178,21 @@ def test_wait_covers_an_outage():
     assert time.monotonic() - began > 0.9
 
 
+@pytest.mark.parametrize("kind", ["once", "recorded"])
+def test_job_with_a_wait_runs_once_its_store_has_started(start, tmp_path_factory, caplog, kind):
+    # The path of a socket must be short.
+    path = tmp_path_factory.mktemp("r") / "redis"
+    with pyleasehold.connect(f"redis+unix://{path}?grace=off") as locks, ThreadPoolExecutor() as pool:
+        job = functools.partial(locks.once, **DAILY) if kind == "once" else locks.recorded
+        for wait in None, 0:
+            with pytest.raises(pyleasehold.Unavailable), job("hurried", wait=wait):
+                pytest.fail("the body ran")
+        patient = pool.submit(job("patient", wait=TIMEOUT * 2)(lambda: "ran"))
+        eventually(lambda: patient.done() or "trying again" in caplog.text)
+        start("redis-server", "--port", "0", "--unixsocket", path, "--save", "", cwd=path.parent)
+        assert patient.result(TIMEOUT) == "ran"
+
+
 def test_zones_periods_and_windows_are_checked(locks, name):
     # pytz has the name in `zone`.
     for zone, shown in [(datetime.UTC, "UTC"), (SimpleNamespace(zone="Etc/GMT"), "Etc/GMT")]:

@@ -106,6 +106,23 @@ fn look_up_starts_over_after_an_outage_that_outlasts_the_lease() {
 }
 
 #[test]
+fn recorded_run_starts_over_after_an_outage_only_if_it_waits_for_the_store() {
+    for waits in [true, false] {
+        on_memory(async move |node, process| {
+            let job = process.locks.mutex("a").ttl(secs(2)).wait_for_store(waits);
+            // The outage begins while the grant is on its way.
+            script(node.machine, [SlowReply(ms(50))]);
+            let outage = async {
+                sleep(ms(20)).await;
+                take_down(node.machine, secs(5));
+            };
+            let result = join(Box::pin(job.run_recorded(async |_| Ok::<_, ()>(()))), outage).await.0;
+            assert_eq!(result.is_ok(), waits, "{result:?}");
+        });
+    }
+}
+
+#[test]
 fn run_that_outlasts_the_next_tick_is_overdue() {
     on_memory(async |_, process| {
         until(secs(1)).await;

@@ -7,8 +7,7 @@ use super::format::orders::Pause;
 use super::format::record::Run;
 use super::manage::fleet::JobList;
 use super::rules::status::JobStatus;
-use super::run::begin::Begun;
-use super::run::log::RunLog;
+use super::run::begin::{Begun, begin_recorded};
 use super::run::{Outcome, finish, finish_recorded};
 use super::schedule::Schedule;
 use crate::api::blocking::{Guard, Locks, Mutex, block_on};
@@ -39,11 +38,8 @@ impl Mutex {
     /// # Errors
     /// As [`Mutex::run_recorded`](crate::Mutex::run_recorded).
     pub fn run_recorded<T, E>(&self, work: impl FnOnce(&Guard) -> Result<T, E>) -> Result<Result<T, E>> {
-        let called = self.0.clock().now();
-        let guard = Guard(
-            block_on(self.0.lock_for_job()).inspect_err(|error| self.0.warn_if_default_ended_wait(error))?,
-        );
-        let log = block_on(RunLog::start_since(&guard.0, called, None))?;
+        let (guard, log) = block_on(begin_recorded(&self.0, None))?;
+        let guard = Guard(guard);
         let result = guard.attend(work);
         block_on(finish_recorded(&self.0, guard.0, log, result))
     }

@@ -12,7 +12,7 @@ use crate::api::mutex::Mutex;
 use crate::clock::Instant;
 use crate::once::schedule::Schedule;
 use crate::store::drift;
-use crate::types::{ErrorKind, Result};
+use crate::types::{Error, ErrorKind, Result};
 
 /// The key in a holder's metadata that names the slot which it runs.
 #[doc(hidden)]
@@ -57,7 +57,7 @@ impl Mutex {
     }
 
     async fn lock_and_look_up(&self, schedule: &Schedule) -> Result<Begun> {
-        let (clock, called) = (self.clock(), self.clock().now());
+        let called = self.clock().now();
         let deadline = self.options.max_wait.map_or(Instant::FAR, |wait| called.plus(wait));
         // The run's own timer enforces the limit, unless that is too short for any work to begin.
         let limit = self.options.max_hold.filter(|span| *span > drift(*span));
@@ -78,15 +78,44 @@ impl Mutex {
                 Err(error) => error,
             };
             drop(guard);
-            let rest = deadline.since(clock.now().plus(RETRY_INTERVAL));
-            let may_pass =
-                error.is_transient() || error.kind() == ErrorKind::Lost && mutex.options.max_hold.is_none();
-            if !may_pass || !self.options.wait_for_store || rest.is_zero() {
-                return Err(error);
-            }
-            mutex = mutex.configure(|options| options.max_wait = options.max_wait.and(Some(rest)));
-            clock.sleep(RETRY_INTERVAL).await;
+            mutex = mutex.start_over(error, deadline).await?;
         }
+    }
+
+    /// Pauses after a failed look-up, and returns the mutex for the next attempt. Fails with `error` unless the call
+    /// waits for the store, and has time left.
+    async fn start_over(self, error: Error, deadline: Instant) -> Result<Self> {
+        let rest = deadline.since(self.clock().now().plus(RETRY_INTERVAL));
+        let may_pass =
+            error.is_transient() || error.kind() == ErrorKind::Lost && self.options.max_hold.is_none();
+        if !may_pass || !self.options.wait_for_store || rest.is_zero() {
+            return Err(error);
+        }
+        self.clock().sleep(RETRY_INTERVAL).await;
+        Ok(self.configure(|options| options.max_wait = options.max_wait.and(Some(rest))))
+    }
+}
+
+/// The first half of [`Mutex::run_recorded`]. The job is overdue if no other run starts for `overdue_after`.
+///
+/// # Errors
+/// As [`Mutex::run_recorded`].
+///
+/// # Cancel safety
+/// Dropping the future releases the lock. The history may show an interrupted run.
+pub async fn begin_recorded(mutex: &Mutex, overdue_after: Option<Duration>) -> Result<(Guard, RunLog)> {
+    let called = mutex.clock().now();
+    let deadline = mutex.options.max_wait.map_or(Instant::FAR, |wait| called.plus(wait));
+    let mut attempt = mutex.clone();
+    loop {
+        let locked = Box::pin(attempt.lock_for_job()).await;
+        let guard = locked.inspect_err(|error| mutex.warn_if_default_ended_wait(error))?;
+        let error = match RunLog::start_since(&guard, called, overdue_after).await {
+            Ok(log) => return Ok((guard, log)),
+            Err(error) => error,
+        };
+        drop(guard);
+        attempt = attempt.start_over(error, deadline).await?;
     }
 }
 
