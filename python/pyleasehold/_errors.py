@@ -4,6 +4,9 @@
 class LeaseholdError(Exception):
     """The base of this package's exceptions. Their messages never contain a password."""
 
+    grace_left: float | None = None
+    """The seconds that remain of the store's grace period, if that is why it refused."""
+
 
 class Unavailable(LeaseholdError, ConnectionError):
     """The store could not be reached, and the request had no effect."""

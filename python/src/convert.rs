@@ -40,14 +40,20 @@ pub(crate) fn raised(py: Python<'_>, error: &Error) -> PyErr {
         ErrorKind::Paused => "Paused",
         _ => "LeaseholdError",
     };
-    match error.advice() {
+    let raised = match error.advice() {
         // Python's hooks for a fork do what the library advises.
         Some(advice) if advice.contains("suspend_for_fork") => {
             let ours = "the fork skipped Python's hooks: start uWSGI with --lazy-apps, or take no lock before the fork";
             exception(py, class, error.clone().advise(ours).to_string())
         }
         _ => exception(py, class, error.to_string()),
+    };
+    if let Some(left) = error.grace_left()
+        && let Err(failure) = raised.value(py).setattr("grace_left", left.as_secs_f64())
+    {
+        return failure;
     }
+    raised
 }
 
 pub(crate) fn invalid(py: Python<'_>, message: String) -> PyErr {

@@ -1,6 +1,7 @@
 """The option `grace`. These tests empty their server."""
 
 import asyncio
+import pickle
 import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -34,6 +35,17 @@ def test_grace_is_never_busy_and_skips_nothing(locks, server, name):
     ):
         with pytest.raises(pyleasehold.Unavailable, match="grace period"):
             call()
+
+
+def test_exception_tells_a_grace_from_an_outage(locks, server, name, tmp_path):
+    server.flushall()
+    with pytest.raises(pyleasehold.Unavailable) as refused:
+        locks.mutex(name).try_acquire()
+    assert 3000 < refused.value.grace_left < 3700
+    assert pickle.loads(pickle.dumps(refused.value)).grace_left == refused.value.grace_left
+    with pytest.raises(pyleasehold.Unavailable) as down:
+        pyleasehold.connect(f"redis+unix://{tmp_path}/none").mutex(name).try_acquire()
+    assert down.value.grace_left is None
 
 
 def test_holder_reclaims_its_lock_and_a_waiter_follows(locks, server, name):
