@@ -3,15 +3,18 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::servers::{Builder, RedisServer, free_port};
 use leasehold_chaos::wall_clock::WallClock;
 use serde_json::{Value, json};
 
-use crate::common::{TestEnv, json_lines, text};
+use crate::common::{TestEnv, eventually, json_lines, text};
 
+const BEFORE: &str = "2027-01-04T11:00:00Z";
 const SAME_DAY: &str = "2027-01-04T12:30:00Z";
 const NEXT_DAY: &str = "2027-01-05T12:30:00Z";
 const CRON: &str = "--cron '0 13 * * *' --time-zone Europe/Berlin";
@@ -135,7 +138,9 @@ fn consul_snapshots_keep_their_jobs_and_tokens() {
         let agent = ConsulAgent::start();
         let restored = agent.consul().args(["snapshot", "restore"]).arg(folder.join("consul.snap")).output();
         assert!(restored.as_ref().unwrap().status.success(), "{restored:?}");
-        for prefix in ["sessions", "durable"] {
+        // Only 0.1.11 has stored jobs with sessions.
+        let prefixes: &[&str] = if version == "0.1.11" { &["sessions", "durable"] } else { &["durable"] };
+        for prefix in prefixes {
             let url = format!("consul://{}/{prefix}", agent.address());
             check(
                 &TestEnv::with_store(url),
@@ -144,6 +149,127 @@ fn consul_snapshots_keep_their_jobs_and_tokens() {
                 |_| (),
             );
         }
+    }
+}
+
+/// The lines of a file with tab-separated fields.
+fn rows<const FIELDS: usize>(folder: &Path, file: &str) -> Vec<[String; FIELDS]> {
+    let fields = |line: &str| line.split('\t').map(str::to_owned).collect::<Vec<_>>().try_into().unwrap();
+    fs::read_to_string(folder.join(file)).unwrap().lines().map(fields).collect()
+}
+
+/// Takes a lock, and returns how long that took if the command reported a grace period.
+fn grace_wait(url: String) -> Option<Duration> {
+    let (env, began) = (TestEnv::with_store(url), Instant::now());
+    let output = env.exits(0, ["run", "-n", "x", "--", "true"]);
+    text(&output.stderr).contains("grace period").then(|| began.elapsed())
+}
+
+/// A record of the default grace period on Redis.
+#[derive(Debug)]
+struct RedisRecord {
+    scheme: String,
+    key: String,
+    value: String,
+}
+
+impl RedisRecord {
+    /// Checks the records of all releases at once, because most checks wait for a period.
+    fn check_each(check: fn(&Self)) {
+        let releases = releases_with("redis-grace.tsv");
+        let records = releases.iter().flat_map(|(_, folder)| rows(folder, "redis-grace.tsv"));
+        std::thread::scope(|scope| {
+            for [scheme, key, value] in records {
+                scope.spawn(move || check(&Self { scheme, key, value }));
+            }
+        });
+    }
+
+    /// Starts a server that no client has used. A cluster has one node.
+    fn start_server(&self, builder: Builder) -> RedisServer {
+        if self.scheme == "redis" {
+            return builder.fresh().start();
+        }
+        let bus = free_port().to_string();
+        let options =
+            ["--cluster-enabled", "yes", "--cluster-port", &bus, "--cluster-announce-ip", "127.0.0.1"];
+        let node = builder.fresh().args(options).start();
+        node.cli(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+        eventually("the node serves", || node.cli(&["CLUSTER", "INFO"]).contains("cluster_state:ok"));
+        node
+    }
+
+    /// Stores this value under the record's key, and takes a lock.
+    fn wait_with(&self, server: &RedisServer, value: &str) -> Option<Duration> {
+        assert_eq!(server.cli(&["SET", &self.key, value]), "OK");
+        grace_wait(format!("{}://{}", self.scheme, server.address()))
+    }
+}
+
+/// On a server without a record, the period would last only a second.
+#[test]
+#[ignore = "needs redis"]
+fn grace_record_of_an_earlier_redis_process_shows_a_restart() {
+    RedisRecord::check_each(|record| {
+        let server = record.start_server(RedisServer::builder());
+        let wait = record.wait_with(&server, &record.value);
+        assert!(wait >= Some(Duration::from_secs(3)), "{record:?}: {wait:?}");
+    });
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn grace_record_of_the_running_redis_process_says_whether_to_wait() {
+    RedisRecord::check_each(|record| {
+        let server = record.start_server(RedisServer::builder().own_clock());
+        // However slow the test is, the whole period is then left.
+        server.set_clock_offset(offset_to(BEFORE));
+        let info = server.cli(&["INFO", "server"]);
+        let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap();
+        let value = format!("{run_id}{}", &record.value[run_id.len()..]);
+        if value.contains(' ') {
+            // A client that did not understand the record would now find no period due.
+            server.end_default_grace();
+            let wait = record.wait_with(&server, &value);
+            assert!(wait >= Some(Duration::from_secs(3)), "{record:?}: {wait:?}");
+        } else {
+            assert_eq!(record.wait_with(&server, &value), None, "{record:?}");
+        }
+    });
+}
+
+/// The release stored one row before a promotion, and changed it at the start and at the end of the period.
+#[test]
+#[ignore = "needs postgres"]
+fn grace_records_on_postgres_say_whether_to_wait() {
+    for (version, folder) in releases_with("postgres-grace.tsv") {
+        let primary = PostgresServer::builder().own_clock().start();
+        primary.sql(&fs::read_to_string(folder.join("postgres.sql")).unwrap());
+        let mut server = primary.standby();
+        server.promote();
+        // The server forgets that it has been a standby, so only a record can reveal the promotion.
+        server.restart();
+        // However slow the test is, the whole of a running period is then left.
+        server.set_clock_offset(offset_to(BEFORE));
+        let home = server.sql(
+            "SELECT format('%s %s', system_identifier, oid) FROM pg_control_system(), pg_database \
+             WHERE datname = current_database()",
+        );
+        // Returns the wait, and whether the command has kept the record instead of beginning a period of its own.
+        let lock_with = |[claim, expires]: [String; 2]| {
+            let claim = format!("{home} {}", claim.splitn(3, ' ').last().unwrap());
+            server.sql(&format!(
+                "DELETE FROM leasehold.tombstone; INSERT INTO leasehold.tombstone VALUES ('', '{claim}', {expires})"
+            ));
+            let wait = grace_wait(server.url());
+            let stored =
+                server.sql("SELECT encode(claim, 'escape') FROM leasehold.tombstone WHERE name = ''");
+            (wait.map(|wait| wait >= Duration::from_secs(6)), stored == claim)
+        };
+        let [before, running, over] = rows(&folder, "postgres-grace.tsv").try_into().unwrap();
+        assert_eq!(lock_with(before), (Some(true), false), "{version}");
+        assert_eq!(lock_with(running), (Some(true), true), "{version}");
+        assert_eq!(lock_with(over), (None, true), "{version}");
     }
 }
 
