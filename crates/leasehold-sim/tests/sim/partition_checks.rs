@@ -9,7 +9,7 @@ use leasehold::store::Name;
 use leasehold::{Locks, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::machine::Machine;
-use leasehold_sim::network::{connections, cut, take_down};
+use leasehold_sim::network::{connections, cut, set_distance, silence, take_down};
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::stores::redis::{Cluster, Health, Redis, Sentinel, slot_of};
 
@@ -191,4 +191,70 @@ fn quorum_still_reclaims_after_one_of_its_nodes_was_cut_off() {
         });
         script.await;
     });
+}
+
+/// Moves the sentinels away, so that a round trip to them takes this long.
+fn move_sentinels(site: &Sentinel, round_trip: Duration) {
+    site.sentinels.iter().for_each(|it| set_distance(Machine::current(), it.machine, round_trip / 2));
+}
+
+#[test]
+fn holder_outlasts_a_missing_replica_with_distant_sentinels() {
+    for step in 0..12 {
+        on_client(async move {
+            let site = Sentinel::start();
+            take_down(site.shard.servers[1].machine, FOREVER);
+            move_sentinels(&site, ms(900));
+            sleep(secs(5) + ms(370) * step).await;
+            let (_locks, guard) = holding(&url(&site, "")).await;
+            sleep(secs(30)).await;
+            assert_eq!(guard.status(), Status::Held, "step {step}");
+        });
+    }
+}
+
+#[test]
+fn holder_outlasts_a_missing_replica_although_every_poll_is_late() {
+    for step in 0..12 {
+        on_client(async move {
+            let site = Sentinel::start();
+            let (locks, _older) = holding(&url(&site, "")).await;
+            move_sentinels(&site, ms(1100));
+            sleep(secs(15) + ms(370) * step).await;
+            take_down(site.shard.servers[1].machine, FOREVER);
+            let newer = locks.mutex("b").lock().await.unwrap();
+            sleep(secs(30)).await;
+            assert_eq!(newer.status(), Status::Held, "step {step}");
+        });
+    }
+}
+
+#[test]
+fn dead_connections_to_the_sentinels_are_replaced() {
+    on_client(async {
+        let site = Sentinel::start();
+        let (locks, _older) = holding(&url(&site, "")).await;
+        let sockets = open_sockets();
+        site.sentinels.iter().for_each(|it| silence(Machine::current(), it.machine));
+        // By then a poll has timed out, but a reply to it would still be welcome.
+        sleep(secs(5)).await;
+        take_down(site.shard.servers[1].machine, FOREVER);
+        let newer = locks.mutex("b").lock().await.unwrap();
+        sleep(secs(30)).await;
+        assert_eq!(newer.status(), Status::Held);
+        assert_eq!(open_sockets(), sockets);
+    });
+}
+
+#[test]
+fn late_replies_do_not_delay_the_loss() {
+    for step in 0..12 {
+        on_client(async move {
+            let site = Sentinel::start();
+            let (locks, _older) = holding(&url(&site, "")).await;
+            move_sentinels(&site, ms(2500));
+            sleep(secs(15) + ms(370) * step).await;
+            assert_new_lock_is_lost_in_time(&site, &locks).await;
+        });
+    }
 }
