@@ -12,7 +12,7 @@ use leasehold_sim::network::Direction::Down;
 use leasehold_sim::plan::Setting;
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
-use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel, Shard, slot_of};
+use leasehold_sim::stores::redis::{Cluster, Health, Redis, Sentinel, Shard, slot_of};
 use leasehold_sim::{network, scripted};
 
 use crate::setup::{enqueue, holders};
@@ -94,6 +94,47 @@ fn lost_release_is_repeated_when_the_new_master_is_unreachable_at_first() {
         assert_eq!(sentinel.holds(&name()).len(), 1, "the lock is back");
         sleep(secs(4)).await;
         assert_eq!(sentinel.holds(&name()), []);
+    });
+}
+
+/// Ends the master of the lock's shard, and promotes its replica.
+async fn replace_dead_master(cluster: &Cluster) {
+    let number = cluster.shard_of(slot_of(b"a"));
+    network::take_down(cluster.shards[number].master().machine, secs(3600));
+    sleep(secs(2)).await;
+    cluster.promote(number);
+    cluster.announce(number).await;
+}
+
+#[test]
+fn release_that_a_cluster_has_lost_delays_no_waiter_beyond_the_grace_period() {
+    scripted(async {
+        let cluster = Cluster::start();
+        let process = Process::start(add(cluster.clone())).await;
+        release_unreplicated(&process, &cluster.shards[cluster.shard_of(slot_of(b"a"))]).await;
+        replace_dead_master(&cluster).await;
+        assert_eq!(cluster.holds(&name()).len(), 1, "the lock is back");
+        // By then the process has found the new master, whose period of 6 s begins with the first claim.
+        sleep(ms(1100)).await;
+        let guard = timeout_at(now().plus(ms(6500)), process.run(lock)).await.expect("the lock is free");
+        process.run(async move |_| guard.unlock().await.map(drop).unwrap()).await;
+    });
+}
+
+#[test]
+fn idle_process_repeats_a_lost_release_once_the_cluster_is_up() {
+    scripted(async {
+        let cluster = Cluster::start();
+        let process = Process::start(add(cluster.clone())).await;
+        let shard = &cluster.shards[cluster.shard_of(slot_of(b"a"))];
+        release_unreplicated(&process, shard).await;
+        replace_dead_master(&cluster).await;
+        shard.master().set_health(Health::Down);
+        sleep(secs(3)).await;
+        assert_eq!(cluster.holds(&name()).len(), 1, "the lock is back");
+        shard.master().set_health(Health::Up);
+        sleep(secs(2)).await;
+        assert_eq!(cluster.holds(&name()), []);
     });
 }
 

@@ -31,7 +31,7 @@ pub(crate) fn spawn_cleanup(client: &Arc<Client>) {
         while terms.changed().await.is_ok() {
             let mut pause = MIN_PAUSE;
             // This ends at the latest when the releases are forgotten. A new term cuts a pause short.
-            while needs_another_round(&weak).await {
+            while needs_another_round(&weak, |_| true).await {
                 let _ = clock::timeout_at(clock::now().plus(pause), terms.changed()).await;
                 pause = (pause * 2).min(MAX_PAUSE);
             }
@@ -39,15 +39,36 @@ pub(crate) fn spawn_cleanup(client: &Arc<Client>) {
     });
 }
 
+/// Checks a cluster's replica, which has just been promoted, for the recently released claims in the slots that it `owns`.
+pub(crate) fn spawn_cleanup_of_node(
+    client: &Arc<Client>,
+    owns: impl Fn(u16) -> bool + Send + Sync + 'static,
+) {
+    let weak = Arc::downgrade(client);
+    spawn_boxed(&client.context.runtime, async move {
+        let mut pause = MIN_PAUSE;
+        while needs_another_round(&weak, &owns).await {
+            clock::sleep(pause).await;
+            pause = (pause * 2).min(MAX_PAUSE);
+        }
+    });
+}
+
 /// Releases every lock that the master still attributes to a released claim. Returns false once it has none.
-async fn needs_another_round(client: &Weak<Client>) -> bool {
+async fn needs_another_round(client: &Weak<Client>, owns: impl Fn(u16) -> bool) -> bool {
     let Some(client) = client.upgrade() else { return false };
+    let is_here =
+        |name: &Name| client.keyspace.keys(name).is_ok_and(|keys| owns(client.keyspace.slot_of(&keys)));
     let mut has_leftovers = false;
-    for suspects in client.context.shared.recent_releases.suspects().chunks(BATCH) {
+    let mut suspects = client.context.shared.recent_releases.suspects();
+    suspects.retain(|(name, _)| is_here(name));
+    for suspects in suspects.chunks(BATCH) {
         let repeats = suspects.iter().map(|(name, id)| repeat_tombstone(&client, name, *id));
         has_leftovers |= join_all(repeats.collect()).await.contains(&false);
     }
-    for names in client.context.shared.recent_releases.names().chunks(BATCH) {
+    let mut names = client.context.shared.recent_releases.names();
+    names.retain(is_here);
+    for names in names.chunks(BATCH) {
         match release_leftovers(&client, names).await {
             Ok(has_some) => has_leftovers |= has_some,
             Err(error) => {
@@ -85,7 +106,12 @@ async fn release_leftovers(client: &Client, names: &[Name]) -> Result<bool> {
     let replies = connection.send_all(&reads, deadline).await?;
     let mut has_leftovers = false;
     for (name, reply) in names.iter().zip(replies) {
-        let Value::BulkString(value) = reply else { continue };
+        let value = match client.check_reply(reply) {
+            Ok(Value::BulkString(value)) => value,
+            // A cluster may still be down just after the promotion.
+            Err(error) if error.is_transient() => return Err(error),
+            _ => continue,
+        };
         match LockValue::parse(&value) {
             LockValue::Claim { id, .. } => has_leftovers |= release_if_leftover(client, name, id),
             LockValue::Group => {
