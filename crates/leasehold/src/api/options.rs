@@ -436,7 +436,7 @@ impl LockOptions {
         // A stuck holder never releases, so the lock must expire in the store.
         let ttl = self.max_hold.map_or(self.ttl, |limit| self.ttl.min(limit.max(guarantees.least_ttl)));
         let terms = Terms { ttl, renew: self.renew, max_hold: self.max_hold, uncut_ttl: None };
-        let is_too_long = guarantees.has_any_grace() && ttl > guarantees.most_ttl;
+        let is_too_long = guarantees.has_grace_length() && ttl > guarantees.most_ttl;
         let cut = Terms { ttl: guarantees.most_ttl, uncut_ttl: Some(ttl), ..terms };
         match self.ttl_origin {
             TtlOrigin::Default | TtlOrigin::Keyed if is_too_long && self.renew => Ok(cut),

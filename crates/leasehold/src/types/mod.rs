@@ -40,6 +40,7 @@ pub use request::record::{MAX_RECORD_BYTES, Record};
 pub use request::replication::Replication;
 pub(crate) use status::finding::Check;
 pub use status::finding::{Finding, Severity};
+pub(crate) use status::grace::GraceSetting;
 pub use status::guarantees::{Fencing, Guarantees, Persistence};
 pub use status::reachability::Reachability;
 pub use status::view::{Holder, LockView, Page, Query, Waiter};

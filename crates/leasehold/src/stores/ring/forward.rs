@@ -124,7 +124,7 @@ impl Store for RingStore {
             Placement::At(node) => self.nodes[node].store.release_lost(held).await,
             // Release nothing: a grace protects a lease that one node has forgotten until the lease ends, and
             // the holder relies on the other node too.
-            Placement::Migrating(..) if self.guarantees().has_any_grace() => {}
+            Placement::Migrating(..) if self.guarantees().has_grace_length() => {}
             Placement::Migrating(from, to) => {
                 if let Err(error) = self.migrations.release(self.pair(from, to), held).await {
                     tracing::debug!(%error, "could not release the rest of a lost lock; it will expire");

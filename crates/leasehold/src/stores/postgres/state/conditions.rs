@@ -15,7 +15,7 @@ pub(crate) struct Conditions {
 
 impl Conditions {
     pub(crate) fn new(config: &PostgresConfig) -> Self {
-        let Some(length) = config.grace else { return Self::default() };
+        let Some(length) = config.grace.length() else { return Self::default() };
         let left = format!(" WHERE (SELECT \"{}\".grace_left({}))", config.schema, micros(length));
         Self { unless_in_grace: format!("{left} = 0"), noticing_grace: format!("{left} IS NOT NULL") }
     }

@@ -17,7 +17,7 @@ impl StoreContext {
     /// `Access::Read`.
     pub(crate) async fn gate(&self, access: Access) -> Result<Gate> {
         let (mut gate, config) = (self.open_gate().await?, &self.connector.config);
-        if !config.has_default_grace() {
+        if !config.grace.is_default() {
             return Ok(gate);
         }
         let known = match self.default_grace.recall(&gate.connection) {
@@ -73,7 +73,7 @@ impl StoreContext {
         renewal: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let applies =
-            self.connector.config.has_default_grace() && held.iter().any(|it| !it.name.skips_default_grace());
+            self.connector.config.grace.is_default() && held.iter().any(|it| !it.name.skips_default_grace());
         if applies {
             self.connector.hurry();
             if self.default_grace.watched.add(held.iter().copied()) {

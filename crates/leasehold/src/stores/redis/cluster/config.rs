@@ -77,7 +77,7 @@ impl ClusterConfig {
     }
 
     fn check(self) -> Result<Self> {
-        if self.node.grace.is_some() && Keyspace::new(&self.node.prefix, true).only_slot().is_none() {
+        if self.node.grace.has_length() && Keyspace::new(&self.node.prefix, true).only_slot().is_none() {
             return Err(grace_on_cluster());
         }
         Ok(self)

@@ -48,7 +48,7 @@ pub(crate) async fn send(client: &Client, reclaims: &[&Reclaim], asking: bool) -
 async fn try_send(client: &Client, reclaims: &[&Reclaim], asking: bool) -> Result<Vec<Reply>> {
     let config = &client.context.config;
     let mut replies = vec![Ok(None); reclaims.len()];
-    if reclaims.is_empty() || config.grace.is_none() && !config.has_default_grace() {
+    if reclaims.is_empty() || config.grace.is_off() {
         return Ok(replies);
     }
     let mut items = Vec::with_capacity(reclaims.len());
@@ -60,7 +60,7 @@ async fn try_send(client: &Client, reclaims: &[&Reclaim], asking: bool) -> Resul
     let longest = reclaims.iter().map(|it| it.claim.ttl).max().filter(|ttl| !ttl.is_zero());
     let deadline = client.deadline(longest);
     let connection = client.connector.holder_connection(deadline).await?;
-    let window = match config.grace {
+    let window = match config.grace.length() {
         Some(length) => Window::Option(length),
         // Ask even if the period was over: a proxy keeps the connection while its server restarts.
         None => match client.connector.default_grace(&connection, items[0].slot, deadline).await? {

@@ -396,7 +396,7 @@ fn role(info: &ServerInfo) -> Finding {
 
 fn lost_at_restart(config: &RedisConfig, protection: &Protection) -> &'static str {
     match protection {
-        _ if config.grace.is_some() => "pauses and finished runs of jobs, which a grace does not protect",
+        _ if config.grace.has_length() => "pauses and finished runs of jobs, which a grace does not protect",
         Protection::Off | Protection::Lacking(_) => {
             "locks, so two jobs can run at once, and also pauses and finished runs"
         }

@@ -24,7 +24,7 @@ const SENTINEL_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Starts the task that checks the master until the connector is dropped.
 pub(in crate::stores::redis) fn spawn_checks(connector: &Arc<Connector>) {
-    if !connector.context.config.is_grace_off {
+    if !connector.context.config.grace.is_off() {
         spawn_boxed(&connector.context.runtime, keep_checking(Arc::downgrade(connector)));
     }
 }

@@ -23,7 +23,7 @@ pub(in crate::stores::redis) async fn limit_renewals(
     sent: Instant,
 ) {
     let context = &client.context;
-    if !context.can_fail_over() || context.config.is_grace_off {
+    if !context.can_fail_over() || context.config.grace.is_off() {
         return;
     }
     let isolation = if context.shared.is_cluster {

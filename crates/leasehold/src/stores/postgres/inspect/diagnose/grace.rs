@@ -15,7 +15,9 @@ const ASK_THE_OWNER: &str = "let the schema's owner run what `leasehold schema` 
 
 pub(super) async fn check(shared: &StoreContext, connection: &Connection, may_forget: bool) -> Vec<Finding> {
     let config = &shared.connector.config;
-    let Some(length) = config.grace else { return vec![check_default(shared, connection, may_forget).await] };
+    let Some(length) = config.grace.length() else {
+        return vec![check_default(shared, connection, may_forget).await];
+    };
     let verified = verify(connection, config, length).await;
     verified.unwrap_or_else(|error| with_option(length, &Reading { left: Err(error), stored: None }))
 }

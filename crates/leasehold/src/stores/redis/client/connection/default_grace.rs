@@ -105,7 +105,7 @@ enum Verb {
 impl Connection {
     /// Whether claims may be sent without asking first.
     pub(crate) fn is_past_default_grace(&self) -> bool {
-        self.gate.passed.load(Ordering::Acquire) > self.doubts() || !self.context.config.has_default_grace()
+        self.gate.passed.load(Ordering::Acquire) > self.doubts() || !self.context.config.grace.is_default()
     }
 
     /// Whether the record may be on another server than a lock, so that its failure says nothing about that lock.
@@ -364,7 +364,7 @@ impl Connector {
 
     /// What protects this user now. It starts and writes nothing.
     pub(crate) async fn protection(self: &Arc<Self>) -> Result<Protection> {
-        if !self.context.config.has_default_grace() {
+        if !self.context.config.grace.is_default() {
             return Ok(Protection::Off);
         }
         let connection = self.connection(clock::now().plus(self.timeout())).await?;
@@ -400,7 +400,7 @@ impl Connector {
         slot: u16,
         renewed: impl IntoIterator<Item = &'a Held>,
     ) {
-        if self.context.config.has_default_grace() && connection.gate.watched.add(renewed) {
+        if self.context.config.grace.is_default() && connection.gate.watched.add(renewed) {
             let watched = connection.gate.watched.clone();
             spawn_boxed(
                 &self.context.runtime,
