@@ -20,6 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::error::Rejection;
+use super::granting::{ACQUIRE, WITHDRAW};
 use super::unattended::Unanswered;
 use crate::clock::task::{spawn_boxed, spawn_on};
 use crate::clock::{self, Instant};
@@ -33,7 +34,7 @@ const MAX_BATCH: usize = 100;
 const MAX_JOINING: usize = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(super) enum Operation {
     /// Arguments: lock, fence; value prefix, record, TTL, options.
     Acquire,
     /// Arguments: lock, fence; value prefix with options. The fence is omitted if the script can derive it.
@@ -45,6 +46,7 @@ pub(crate) enum Operation {
 /// One claim's part of a command.
 #[derive(Debug)]
 pub(crate) struct Job {
+    /// Set when the job is sent.
     operation: Operation,
     bytes: Vec<u8>,
     ends: [usize; 6],
@@ -67,9 +69,9 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    pub(crate) fn new(operation: Operation, is_plain: bool, slot: u16, capacity: usize) -> Self {
+    pub(crate) fn new(is_plain: bool, slot: u16, capacity: usize) -> Self {
         Self {
-            operation,
+            operation: Operation::Release,
             slot,
             variant: Variant::Server,
             is_contended: false,
@@ -83,6 +85,11 @@ impl Job {
             deadline: Instant::FAR,
             reply_to: None,
         }
+    }
+
+    pub(super) fn sent_as(mut self: Box<Self>, operation: Operation) -> Box<Self> {
+        self.operation = operation;
+        self
     }
 
     /// Whether it waits for other jobs to share its command.
@@ -376,7 +383,7 @@ pub(crate) fn command(batch: &[impl Deref<Target = Job>], by: ScriptRef) -> Cmd 
     let bytes = batch.iter().map(|job| job.bytes.len()).sum();
     let variant = batch[0].variant;
     if batch[0].operation == Operation::Acquire {
-        let mut call = script::ACQUIRE.using(variant).call(by, 2 * batch.len(), 4 * batch.len(), bytes);
+        let mut call = ACQUIRE.using(variant).call(by, 2 * batch.len(), 4 * batch.len(), bytes);
         for number in 0..3 {
             write_all(&mut call, batch, number);
         }
@@ -394,7 +401,7 @@ pub(crate) fn command(batch: &[impl Deref<Target = Job>], by: ScriptRef) -> Cmd 
     }
     let is_plain = batch.iter().all(|job| job.is_plain);
     let keys = if is_plain { batch.len() } else { 2 * batch.len() };
-    let scripts = if batch[0].operation == Operation::Release { &script::RELEASE } else { &script::WITHDRAW };
+    let scripts = if batch[0].operation == Operation::Release { &script::RELEASE } else { &WITHDRAW };
     let mut call = scripts.using(variant).call(by, keys, batch.len(), bytes);
     write_all(&mut call, batch, 0);
     if !is_plain {
@@ -419,8 +426,7 @@ mod tests {
     #[test]
     fn jobs_are_grouped_by_slot() {
         let of = |slots: &[u16]| -> Vec<Vec<u16>> {
-            let jobs =
-                slots.iter().map(|slot| Box::new(Job::new(Operation::Acquire, true, *slot, 0))).collect();
+            let jobs = slots.iter().map(|slot| Box::new(Job::new(true, *slot, 0))).collect();
             by_slot(jobs).iter().map(|part| part.iter().map(|job| job.slot).collect()).collect()
         };
         assert_eq!(of(&[7, 7, 7]), [[7, 7, 7]]);

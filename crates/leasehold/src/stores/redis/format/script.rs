@@ -1,4 +1,6 @@
 //! The Lua scripts. Each is called by digest, and sent in full if the server has not cached it.
+//!
+//! Those that can grant a lock are in `client/granting.rs`.
 
 use redis::{Cmd, RedisWrite};
 
@@ -28,7 +30,7 @@ pub(crate) struct Variants {
 }
 
 impl Variants {
-    const fn new(text: &'static str) -> Self {
+    pub(crate) const fn new(text: &'static str) -> Self {
         Self {
             on_server: Script::new(ON_SERVER, text),
             in_cluster: Script::new(IN_CLUSTER, text),
@@ -54,17 +56,14 @@ macro_rules! joined {
         include_str!(concat!(env!("OUT_DIR"), "/", $name, ".lua"))
     };
 }
+pub(crate) use joined;
 
 const ON_SERVER: &str = include_str!("../lua/variant/server.lua");
 const IN_CLUSTER: &str = include_str!("../lua/variant/cluster.lua");
 const WITH_GRACE: &str = include_str!("../lua/variant/grace.lua");
 const BRIEF: &str = include_str!("../lua/variant/brief.lua");
 
-pub(crate) static ACQUIRE: Variants = Variants::new(joined!("acquire"));
 pub(crate) static RELEASE: Variants = Variants::new(joined!("release"));
-pub(crate) static WITHDRAW: Variants = Variants::new(joined!("withdraw"));
-pub(crate) static REFRESH: Variants = Variants::new(joined!("refresh"));
-pub(crate) static REVOKE: Variants = Variants::new(joined!("revoke"));
 pub(crate) static INSPECT: Script = Script::new(ON_SERVER, joined!("inspect"));
 pub(crate) static RESERVE: Script = Script::new(ON_SERVER, joined!("reserve"));
 pub(crate) static RENEW: Script = Script::new(ON_SERVER, joined!("renew"));
@@ -89,12 +88,6 @@ pub fn release_script() -> &'static str {
     RELEASE.on_server.body()
 }
 
-/// The text of the script that acquires locks, for tests.
-#[doc(hidden)]
-pub fn acquire_script() -> &'static str {
-    ACQUIRE.on_server.body()
-}
-
 /// The reply of [`RENEW`] and [`REPLICATE`] if the claim no longer holds the lock.
 pub(crate) const LOST: i64 = -2;
 
@@ -112,7 +105,7 @@ impl Script {
         Self { parts: [variant, text], body: FirstUse::new(), digest: FirstUse::new() }
     }
 
-    fn body(&self) -> &str {
+    pub(crate) fn body(&self) -> &str {
         self.body.get_or_init(|| self.parts.concat())
     }
 

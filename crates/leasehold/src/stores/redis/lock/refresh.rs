@@ -76,9 +76,8 @@ async fn refresh_lock(client: Arc<Client>, due: DueRefresh) {
 /// Refreshes all claims for one lock, in batches. Returns their positions and the lock's state.
 async fn refresh(client: &Client, due: &DueRefresh) -> Result<(Vec<i64>, Occupancy)> {
     let connection = client.connector.connection(client.deadline(Some(due.ttl))).await?;
-    // Before subscribing, so that no release can hand this process a lock during the grace period.
-    client.check_default_grace(&connection, &due.name, false, client.deadline(Some(due.ttl))).await?;
-    if !client.connector.subscribe(&connection, client.deadline(Some(due.ttl))).await? {
+    let admitted = client.admit(&connection, &due.name, false, client.deadline(Some(due.ttl))).await?;
+    if !admitted.subscribe(client, client.deadline(Some(due.ttl))).await? {
         // This error is not transient, so that each waiter falls back to polling.
         return Err(Error::rejected("this connection cannot receive push messages"));
     }

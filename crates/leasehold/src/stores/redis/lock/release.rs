@@ -5,7 +5,7 @@ use std::io::Write;
 use redis::Value;
 
 use super::heartbeat::finish_hand_off;
-use crate::stores::redis::client::batch::{Job, Operation, SendOptions};
+use crate::stores::redis::client::batch::{Job, SendOptions};
 use crate::stores::redis::client::error;
 use crate::stores::redis::client::{Client, Resend};
 use crate::stores::redis::format::keys::{Keys, value_prefix};
@@ -72,7 +72,7 @@ pub(crate) async fn send_release(
         job.is_contended = held.session & HANDED_OFF != 0;
         job.is_unattended = held.is_unattended;
         let options = SendOptions { deadline, is_short: false, asking, is_ordered: held.waiting };
-        let reply = client.check_reply(connection.run_job(&held.name, job, options).await?);
+        let reply = client.check_reply(connection.release(&held.name, job, options).await?);
         if !resend.is_due(&connection, &reply) {
             break reply.inspect(|_| connection.note_release_script())?;
         }
@@ -91,7 +91,7 @@ pub(crate) async fn send_release(
 }
 
 fn release_job(keys: &Keys<'_>, slot: u16, held: &Held, tombstone: bool) -> Job {
-    let mut job = Job::new(Operation::Release, keys.is_plain(), slot, 2 * keys.max_len() + 40);
+    let mut job = Job::new(keys.is_plain(), slot, 2 * keys.max_len() + 40);
     job.push(|out| keys.write_lock(out));
     job.push(|out| keys.write_fence(out));
     job.push(|out| {

@@ -1,0 +1,80 @@
+//! The check for the default grace period, and its proof, which every request that can grant a lock needs.
+
+use std::sync::Arc;
+
+use redis::{Cmd, Value};
+
+use super::Client;
+use super::batch::{Job, Operation, SendOptions};
+use super::connection::Connection;
+use super::granting::{REFRESH, REVOKE};
+use crate::clock::Instant;
+use crate::stores::redis::format::script::{ScriptRef, Variants};
+use crate::types::{Name, Result};
+
+/// A connection that may carry requests which grant one lock. Only [`Client::admit`] makes one.
+///
+/// It serves one operation, because the connection may come to doubt its server later.
+#[derive(Clone, Copy)]
+pub(crate) struct Admitted<'a> {
+    connection: &'a Arc<Connection>,
+    name: &'a Name,
+}
+
+impl Client {
+    /// Fails during the default grace period. `asking` if the request is to follow `ASKING`.
+    pub(crate) async fn admit<'a>(
+        &self,
+        connection: &'a Arc<Connection>,
+        name: &'a Name,
+        asking: bool,
+        deadline: Instant,
+    ) -> Result<Admitted<'a>> {
+        let may_pass =
+            connection.is_past_default_grace() || name.skips_default_grace() || connection.has_silent_shard();
+        if !may_pass {
+            let slot = self.keyspace.slot_of(&self.keyspace.keys(name)?);
+            Box::pin(self.connector.admit_claim(connection, slot, asking, deadline)).await?;
+        }
+        Ok(Admitted { connection, name })
+    }
+}
+
+// These return the inner futures, because another `async fn` would add to the size of every claim's future.
+impl<'a> Admitted<'a> {
+    pub(crate) fn connection(self) -> &'a Arc<Connection> {
+        self.connection
+    }
+
+    /// Subscribes to this process's channel, after which a release can hand its waiters a lock.
+    pub(crate) fn subscribe(self, client: &Client, deadline: Instant) -> impl Future<Output = Result<bool>> {
+        client.connector.subscribe(self.connection, deadline)
+    }
+
+    pub(crate) fn acquire(self, job: Box<Job>, options: SendOptions) -> impl Future<Output = Result<Value>> {
+        self.connection.run_job(self.name, job.sent_as(Operation::Acquire), options)
+    }
+
+    pub(crate) fn withdraw(self, job: Box<Job>, options: SendOptions) -> impl Future<Output = Result<Value>> {
+        self.connection.run_job(self.name, job.sent_as(Operation::Withdraw), options)
+    }
+
+    /// Runs the `call` of `refresh.lua`.
+    pub(crate) fn refresh(
+        self,
+        deadline: Instant,
+        call: impl Fn(&Variants, ScriptRef) -> Cmd,
+    ) -> impl Future<Output = Result<Value>> {
+        self.connection.eval(false, deadline, move |by| call(&REFRESH, by))
+    }
+
+    /// Runs the `call` of `revoke.lua`.
+    pub(crate) fn revoke(
+        self,
+        asking: bool,
+        deadline: Instant,
+        call: impl Fn(&Variants, ScriptRef) -> Cmd,
+    ) -> impl Future<Output = Result<Value>> {
+        self.connection.eval(asking, deadline, move |by| call(&REVOKE, by))
+    }
+}
