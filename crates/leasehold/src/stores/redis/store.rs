@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use tokio::runtime::Handle;
 
 use super::client::Client;
@@ -11,10 +12,12 @@ use super::fence::RedisFence;
 use super::inspect::index::Index;
 use super::lock::refresh;
 use super::lock::replicate::ReplicaWaits;
+use super::partition::Unvouched;
 use super::state::shared::StoreContext;
 use super::state::waiting::Waiters;
 use crate::clock::task::{RemoteTask, spawn_on};
-use crate::types::Guarantees;
+use crate::store::Woken;
+use crate::types::{Guarantees, Ticket};
 
 /// Locks on one Redis or Valkey server.
 ///
@@ -66,6 +69,11 @@ impl RedisStore {
     #[doc(hidden)]
     pub fn remembered(&self) -> usize {
         self.waiters().remembered()
+    }
+
+    /// Waits for news about a queued claim.
+    pub(super) fn woken(&self, ticket: &Ticket) -> impl Future<Output = Unvouched<Woken>> {
+        self.waiters().wait_for_grant(ticket).map(Unvouched::new)
     }
 
     pub(super) fn waiters(&self) -> &Waiters {

@@ -11,7 +11,7 @@ use super::replicate::replica_count;
 use crate::stores::redis::client::error::{Rejection, no_reply};
 use crate::stores::redis::format::script::ScriptRef;
 use crate::stores::redis::store::RedisStore;
-use crate::types::{Acquired, Claim, Error, Grant, Held, Renewal, Result};
+use crate::types::{Acquired, Claim, Error, Grant, Held, Renewal, Result, Revoked, Withdrawal};
 
 impl RedisStore {
     pub(crate) fn awaits_replicas(&self) -> bool {
@@ -35,14 +35,21 @@ impl RedisStore {
         self.client.annotate(&claim.name, replicated.map(|_| reply).map_err(unconfirmed))
     }
 
-    /// The grant that a waiter has found on leaving, once the replicas have confirmed it.
-    pub(crate) async fn confirmed_hand_off(&self, waiter: &Held, grant: Grant) -> Result<Grant> {
+    /// Returns the reply to a withdrawal, once the replicas have confirmed any grant that the waiter has found.
+    pub(crate) async fn confirmed_withdrawal(&self, waiter: &Held, reply: Withdrawal) -> Result<Withdrawal> {
+        let Withdrawal::Granted(grant) = reply else { return Ok(reply) };
         let held = Held { token: Some(grant.token), session: grant.session, ..waiter.clone() };
-        Ok(Grant { ttl: self.acknowledged(held, grant.ttl).await?, ..grant })
+        Ok(Withdrawal::Granted(Grant { ttl: self.acknowledged(held, grant.ttl).await?, ..grant }))
+    }
+
+    /// The same for a revocation.
+    pub(crate) async fn confirmed_revocation(&self, by: &Claim, reply: Revoked) -> Result<Revoked> {
+        let Revoked::Revoked(lease) = reply else { return Ok(reply) };
+        self.acknowledged(Held::unanswered(by), lease).await.map(Revoked::Revoked)
     }
 
     /// The part of a new `lease` that the replicas have.
-    pub(crate) async fn acknowledged(&self, held: Held, lease: Duration) -> Result<Duration> {
+    async fn acknowledged(&self, held: Held, lease: Duration) -> Result<Duration> {
         let mut results = [Ok(Renewal::Renewed(lease))];
         self.acknowledge(&[held], &mut results).await;
         match results {

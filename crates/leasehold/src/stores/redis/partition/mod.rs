@@ -1,22 +1,24 @@
 //! Stops using a master that a partition has cut off, before its successor can grant the same locks.
 //!
-//! With Sentinel, [`checks`] gathers the evidence that `state::standing` judges. A cluster's master stops granting by
-//! itself, so there only [`renewals`] applies.
+//! With Sentinel, [`checks`] gathers the evidence that `state::standing` judges, and [`unvouched`] holds grants back
+//! until it has. A cluster's master stops granting by itself, so there only [`renewals`] applies.
 
 mod checks;
 mod cluster;
 mod renewals;
 mod replicas;
+mod unvouched;
 
 use std::time::Duration;
 
 use crate::clock;
 use crate::stores::redis::client::Client;
 use crate::stores::redis::state::standing::Verdict;
-use crate::types::{Claim, Error, ErrorKind, Name, Result};
+use crate::types::{Claim, Error, ErrorKind, Result};
 
 pub(super) use checks::spawn_checks;
 pub(super) use renewals::limit_renewals;
+pub(super) use unvouched::{Unvouched, vouch};
 
 /// The pause between checks while a replica is missing, and the sentinels have not excused it.
 const RECHECK: Duration = Duration::from_millis(250);
@@ -34,8 +36,8 @@ fn verdict(client: &Client, lease: Duration) -> Verdict {
     client.context.sentinels().map_or(Verdict::Confirmed, |_| client.context.partition.verdict_for_use(lease))
 }
 
-/// Whether a grant that has just arrived counts without [`vouch`].
-pub(super) fn is_confirmed(client: &Client) -> bool {
+/// Whether a grant that has just arrived counts without a new check.
+fn is_confirmed(client: &Client) -> bool {
     verdict(client, Duration::ZERO) == Verdict::Confirmed
 }
 
@@ -46,11 +48,6 @@ pub(super) fn refuse_if_cut_off(client: &Client, claim: &Claim) -> Result<()> {
         Verdict::CutOff => client.annotate(&claim.name, Err(cut_off(ErrorKind::Unavailable))),
         Verdict::Confirmed | Verdict::Unconfirmed => Ok(()),
     }
-}
-
-/// Returns a grant that has come from an unconfirmed master, if a new check confirms that master.
-pub(super) async fn vouch<T>(client: &Client, name: &Name, grant: T) -> Result<T> {
-    client.annotate(name, confirm(client).await.map(|()| grant))
 }
 
 async fn confirm(client: &Client) -> Result<()> {
