@@ -526,6 +526,25 @@ fn holder_with_a_long_ttl_renews_soon_after_its_slot_has_moved() {
 }
 
 #[test]
+fn silent_connection_costs_a_claim_only_one_try_if_it_has_to_ask_about_the_period() {
+    scripted(async {
+        let cluster = Cluster::start();
+        let (process, home) = (active(add(cluster.clone())).await, cluster.shard_of(slot_of(b"a")));
+        let other = cluster.shard_of(slot_of(b"b"));
+        grace_left(&process).await;
+        cluster.switch_over(home).await;
+        assert!(process.run(async |it| it.store.acquire(&claim()).await).await.is_err());
+        sleep(secs(7)).await;
+        // The claim meets a silent connection at each of the two masters.
+        cluster.reshard(slot_of(b"a"), other).await;
+        for server in cluster.shards.iter().flat_map(|shard| &shard.servers) {
+            network::silence(process.machine, server.machine);
+        }
+        process.run(async |it| drop(it.locks.mutex("a").lock().await.unwrap())).await;
+    });
+}
+
+#[test]
 fn master_keeps_its_period_while_the_slot_of_its_record_migrates() {
     scripted(async {
         let cluster = Cluster::start();
