@@ -3,9 +3,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use jiff::Timestamp;
+use leasehold::clock;
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::{Builder, RedisServer, free_port};
@@ -160,9 +161,9 @@ fn rows<const FIELDS: usize>(folder: &Path, file: &str) -> Vec<[String; FIELDS]>
 
 /// Takes a lock, and returns how long that took if the command reported a grace period.
 fn grace_wait(url: String) -> Option<Duration> {
-    let (env, began) = (TestEnv::with_store(url), Instant::now());
+    let (env, began) = (TestEnv::with_store(url), clock::now());
     let output = env.exits(0, ["run", "-n", "x", "--", "true"]);
-    text(&output.stderr).contains("grace period").then(|| began.elapsed())
+    text(&output.stderr).contains("grace period").then(|| clock::now().since(began))
 }
 
 /// A record of the default grace period on Redis.

@@ -87,13 +87,7 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
     let mutex = process.locks.mutex(name).mode(mode).options(options.clone());
     trace!("locks {name}: {style:?}, {mode:?}");
     let (one, began) = (|guard: Option<Guard>| Vec::from_iter(guard), elapsed());
-    let limit = choose_limit(style);
-    let asking = match style {
-        Style::Set => Asking::begin(plan.names, mode),
-        Style::Nested => Asking::begin(plan.names, Mode::Exclusive),
-        Style::Campaign => Asking::begin(&[name], Mode::Exclusive),
-        _ => Asking::begin(&[name], mode),
-    };
+    let (limit, asking) = (choose_limit(style), begin_asking(style, name, mode));
     let outcome = match style {
         Style::Try => cancellable(mutex.try_lock()).await.map(|it| it.map(one)),
         Style::Limited => cancellable(mutex.lock_for(limit)).await.map(|it| it.map(one)),
@@ -116,8 +110,8 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         }
     };
     drop(asking);
-    if matches!(&outcome, Some(Err(error)) if error.grace_left().is_some()) {
-        check_refusal(began);
+    if let Some(Err(error)) = &outcome {
+        check_refusal(error, began);
     }
     match outcome {
         Some(Ok(guards)) if !guards.is_empty() => {
@@ -126,9 +120,7 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         Some(Ok(_)) if is_free && style == Style::Try => {
             fail(Violation::FalseBusy, format!("{name} is free"));
         }
-        Some(Ok(_)) if style == Style::Try && may_lack_a_seat(name, mode, began) => {
-            trace!("finds {name} busy with the calls of its process");
-        }
+        Some(Ok(_)) if style == Style::Try && may_lack_a_seat(name, mode, began) => trace!("is turned away"),
         Some(Ok(_)) => {
             trace!("finds {name} busy");
             let in_grace = grace_wait.map_or(Duration::ZERO, |wait| wait.postponement());
@@ -158,6 +150,15 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         None => {}
     }
     false
+}
+
+fn begin_asking(style: Style, name: &'static str, mode: Mode) -> Asking {
+    match style {
+        Style::Set => Asking::begin(plan().names, mode),
+        Style::Nested => Asking::begin(plan().names, Mode::Exclusive),
+        Style::Campaign => Asking::begin(&[name], Mode::Exclusive),
+        _ => Asking::begin(&[name], mode),
+    }
 }
 
 fn choose_limit(style: Style) -> Duration {

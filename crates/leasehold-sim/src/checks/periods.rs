@@ -4,6 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use leasehold::Error;
+
 use super::causes::hindrances;
 use super::{grace, reclaims};
 use crate::backend::backends;
@@ -192,11 +194,11 @@ fn is_unhindered(node: usize, since: Duration) -> bool {
 }
 
 /// Fails if nothing but a default period was in the way of a call that `began` at this true time, and has given up.
-pub(crate) fn check_refusal(began: Duration) {
+pub(crate) fn check_refusal(error: &Error, began: Duration) {
     let has_met_only_a_period = setting_of(Machine::current()) == Setting::Default
         && grace::has_met_only_a_grace(began)
         && (0..backends().len()).all(|node| is_unhindered(node, began));
-    if has_met_only_a_period {
+    if error.grace_left().is_some() && has_met_only_a_period {
         fail(Violation::NeedlessError, "a call did not wait for the default grace period".to_owned());
     }
 }
