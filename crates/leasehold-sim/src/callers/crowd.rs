@@ -67,6 +67,11 @@ impl Crowd {
         self.hung.borrow_mut().push((Machine::current(), call));
     }
 
+    /// It takes two calls that hang, each with one node, to keep a quorum's claims from a majority.
+    pub(super) fn may_have_split_a_quorum(&self) -> bool {
+        self.hung.borrow().len() >= 2
+    }
+
     /// Drops the calls that hang, each on its own machine.
     pub(crate) fn drop_hung_calls(&self) {
         for (machine, call) in self.hung.take() {

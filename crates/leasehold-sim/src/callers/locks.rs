@@ -13,8 +13,8 @@ use super::holder::hold;
 use super::order::Place;
 use crate::backend::Layout;
 use crate::checks::{
-    Asking, check_busy, check_claim_error, check_limited_claim_error, check_refusal, check_waited,
-    may_lack_a_seat, was_undisturbed,
+    Asking, TTL_TO_SEE_A_STALL, check_busy, check_claim_error, check_limited_claim_error, check_refusal,
+    check_waited, is_split_vote, may_lack_a_seat, was_undisturbed,
 };
 use crate::machine::elapsed;
 use crate::plan::{Feature, Setting, Weather, plan};
@@ -110,9 +110,7 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         }
     };
     drop(asking);
-    if let Some(Err(error)) = &outcome {
-        check_refusal(error, began);
-    }
+    outcome.iter().filter_map(|it| it.as_ref().err()).for_each(|error| check_refusal(error, began));
     match outcome {
         Some(Ok(guards)) if !guards.is_empty() => {
             return !join_all(guards.into_iter().map(|it| hold(crowd, process, it))).await.contains(&false);
@@ -142,6 +140,7 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         {
             check_limited_claim_error(&error, began, limit, &process.layout);
         }
+        Some(Err(error)) if is_split_vote(&error) && cannot_resolve_a_split(crowd, style) => {}
         Some(Err(error)) => {
             check_claim_error(&error, began, &process.layout);
             // A quorum does not take what its own failed attempts left behind for a holder.
@@ -150,6 +149,12 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         None => {}
     }
     false
+}
+
+fn cannot_resolve_a_split(crowd: &Crowd, style: Style) -> bool {
+    matches!(style, Style::Try | Style::Set)
+        && plan().ttl < TTL_TO_SEE_A_STALL
+        && crowd.may_have_split_a_quorum()
 }
 
 fn begin_asking(style: Style, name: &'static str, mode: Mode) -> Asking {

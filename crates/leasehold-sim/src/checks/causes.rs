@@ -193,6 +193,13 @@ pub(crate) fn check_error(error: &Error, began: Duration) {
     }
 }
 
+/// With a shorter TTL, a quorum's claim that does not queue ends before it can tell a rival that hangs from a slow one.
+pub(crate) const TTL_TO_SEE_A_STALL: Duration = Duration::from_secs(2);
+
+pub(crate) fn is_split_vote(error: &Error) -> bool {
+    error.kind() == ErrorKind::Unknown && error.to_string().contains("the nodes are split")
+}
+
 /// Like `check_error` for a new claim, which a fault of a minority of the nodes must not fail.
 pub fn check_claim_error(error: &Error, began: Duration, layout: &Layout) {
     check_error(error, began);

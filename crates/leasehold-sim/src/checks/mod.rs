@@ -23,8 +23,8 @@ use leasehold::store::{ClaimId, Name};
 use crate::plan::plan;
 pub use beliefs::{Belief, Believed, servers_changed, valid_until};
 pub(crate) use causes::{
-    Tenancy, Trouble, check_error, check_limited_claim_error, check_loss, check_lost_handle, rejecting,
-    trouble, was_undisturbed,
+    TTL_TO_SEE_A_STALL, Tenancy, Trouble, check_error, check_limited_claim_error, check_loss,
+    check_lost_handle, is_split_vote, rejecting, trouble, was_undisturbed,
 };
 pub use causes::{check_claim_error, troubled_by};
 pub use claims::claims_on;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leasehold::{Error, ErrorKind, Guard, GuardSet, Mode, Released, Result, Status};
+use leasehold::{Guard, GuardSet, Mode, Released, Result, Status};
 
 use super::late::polled_late;
 use super::{Day, settling_time};
 use crate::callers::{cancellable, choose_mode, choose_options};
-use crate::checks::{Belief, valid_until};
+use crate::checks::{Belief, TTL_TO_SEE_A_STALL, is_split_vote, valid_until};
 use crate::plan::{Feature, plan};
 use crate::process::Process;
 use crate::random::{chance, pick, span};
@@ -48,7 +48,8 @@ async fn call(day: &Day, process: &Process, names: &'static [&'static str]) {
     // A waiter that is not polled keeps the node of a quorum that it was handed. It takes two to block a majority.
     // A set does not queue, and its limit may pass before it has seen that those two have stalled.
     let is_limited_set = matches!(style, Style::Limited(_)) && names.len() > 1;
-    let may_be_split = is_limited_set && day.wants.neglected_rivals(call) >= 2;
+    let is_brief = (style == Style::Try || names.len() > 1) && plan().ttl < TTL_TO_SEE_A_STALL;
+    let may_be_split = (is_limited_set || is_brief) && day.wants.neglected_rivals(call) >= 2;
     let outcome = outcome.filter(|it| !(may_be_split && it.as_ref().is_err_and(is_split_vote)));
     match outcome.and_then(|it| succeeded("lock", it)) {
         Some(Some(guards)) => {
@@ -119,10 +120,6 @@ pub(super) async fn hold(day: &Day, process: &Process, guard: Guard) -> bool {
 /// May poll `work` late or cancel it.
 async fn carelessly<T>(day: &Day, what: &str, work: impl Future<Output = Result<T>>) -> Option<T> {
     succeeded(what, cancellable(polled_late(day, work, drop)).await?)
-}
-
-fn is_split_vote(error: &Error) -> bool {
-    error.kind() == ErrorKind::Unknown && error.to_string().contains("the nodes are split")
 }
 
 /// Fails on any error.

@@ -509,8 +509,7 @@ async fn hand_to_a_hung_waiter(node: usize, waiters: usize) {
 
 #[test]
 fn try_finds_a_lock_busy_whose_nodes_are_split_between_hung_waiters() {
-    // With the shorter TTL, a call ends before it can tell that a rival has stalled.
-    for (waiters, ttl) in [(1, secs(30)), (2, secs(30)), (1, ms(600))] {
+    for (waiters, ttl) in [(1, secs(30)), (2, secs(30)), (1, secs(3))] {
         for taken in [[1, 2], [0, 1]] {
             with_fleet(3, async move |fleet| {
                 let client = fleet.client().await;
@@ -522,6 +521,16 @@ fn try_finds_a_lock_busy_whose_nodes_are_split_between_hung_waiters() {
             });
         }
     }
+}
+
+#[test]
+fn try_that_is_too_short_to_see_a_stall_does_not_call_a_split_lock_busy() {
+    with_fleet(3, async |fleet| {
+        let client = fleet.client().await;
+        join(occupy(1, FOREVER), occupy(2, FOREVER)).await;
+        let tried = client.run(async |it| it.locks.mutex("a").ttl(ms(400)).try_lock().await).await;
+        assert_eq!(tried.unwrap_err().kind(), ErrorKind::Unknown);
+    });
 }
 
 #[test]

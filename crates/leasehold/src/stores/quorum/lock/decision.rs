@@ -154,15 +154,9 @@ impl Situation<'_> {
     /// Whether a split vote may still be won by this claim. If such a claim reported a busy lock, its rivals could do
     /// the same, and all would skip their work.
     fn may_be_won_soon(&self, has_time: bool) -> bool {
-        if !self.tally.nodes_with_leftovers().is_empty() {
-            return true;
-        }
-        if has_time || self.contested().next().is_none() {
-            // The claim has not been cut short: it has given its rivals all the time that they get.
-            return false;
-        }
-        // With a very short TTL, a call never lasts long enough to see a rival stall.
-        self.is_caller_leaving() || self.time_limit() >= STALL_TIMEOUT
+        // With time left, the claim has given its rivals all the time that they get.
+        let is_cut_short = !has_time && self.contested().next().is_some();
+        is_cut_short || !self.tally.nodes_with_leftovers().is_empty()
     }
 
     fn may_have_holder(&self) -> bool {
@@ -334,7 +328,7 @@ mod tests {
         ("a+b", 0, &[ChangedHands(0)], Lose),
         ("a+b", 1000, &[], Draw),
         ("a+b", 50, &[Hurried], Draw),
-        ("a+b", 150, &[ShortTtl], Lose),
+        ("a+b", 150, &[ShortTtl], Draw),
         ("+ab", 0, &[Stalled(1), Stalled(2)], Lose),
         ("+ab", 50, &[Hurried, Stalled(1), Stalled(2)], Lose),
         ("+AB", 0, &[], Lose),
