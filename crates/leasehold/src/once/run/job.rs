@@ -8,6 +8,7 @@ use crate::clock::task::shielded;
 use crate::clock::{Clock, Instant};
 use crate::keeper::held_lock::HeldLock;
 use crate::store::Store;
+use crate::store::lease::Loss;
 use crate::types::{Error, FencingToken, Held, Name, Renewal, Result};
 
 /// Stable, because users filter their logs by it.
@@ -48,7 +49,8 @@ impl Job {
             return Ok(false);
         }
         let held = [Held { extend: None, ..self.lock.held.clone() }];
-        let reply = self.store.renew(&held).await.pop().transpose()?;
+        let reply =
+            self.store.renew(&held).await.pop().filter(|it| Loss::in_reply(it).is_none()).transpose()?;
         // The store does not see a hand-off within the process.
         Ok(matches!(reply, Some(Renewal::Renewed(_))) && is_kept())
     }
