@@ -60,7 +60,7 @@ pub(crate) fn may_lack_a_seat(name: &str, mode: Mode, began: Duration) -> bool {
     };
     let process = Machine::current();
     let overlaps = |it: &&Rc<Entry>| {
-        let is_alike = it.process == process && it.mode == mode && it.names.contains(&name);
+        let is_alike = it.process == process && it.mode == mode && it.names == [name];
         is_alike && it.ended.get().is_none_or(|ended| ended >= began)
     };
     setting_of(process) == Setting::Default

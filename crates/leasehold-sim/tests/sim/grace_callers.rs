@@ -183,17 +183,42 @@ fn sets_are_limited_like_single_locks() {
 }
 
 #[test]
-fn set_counts_for_each_of_its_locks() {
+fn set_counts_towards_the_queue_of_each_of_its_locks() {
     after_a_restart(async |_, process| {
         let later = async {
             sleep(ms(100)).await;
-            assert!(process.locks.mutex("b").try_lock().await.unwrap().is_none());
-            assert!(process.locks.all(["b", "c"]).try_lock().await.unwrap().is_none());
-            assert!(elapsed() < PERIOD);
+            let errors = [
+                process.locks.mutex("b").max_queue(0).lock().await.unwrap_err(),
+                process.locks.all(["b", "c"]).max_queue(0).lock().await.unwrap_err(),
+            ];
+            assert!(errors.iter().all(|error| error.kind() == ErrorKind::QueueFull) && elapsed() < PERIOD);
             // The set that was turned away counts for none of its locks.
-            assert!(process.locks.mutex("c").try_lock().await.unwrap().is_some());
+            drop(process.locks.mutex("c").max_queue(0).lock().await.unwrap());
         };
-        assert!(join(process.locks.all(["a", "b"]).try_lock(), later).await.0.unwrap().is_some());
+        drop(join(process.locks.all(["a", "b"]).lock(), later).await.0.unwrap());
+    });
+}
+
+#[test]
+fn set_that_will_not_get_its_locks_turns_no_other_try_away() {
+    on_redis(async |redis, process| {
+        let _guard = process.locks.mutex("a").lock().await.unwrap();
+        restart_empty(&redis).await;
+        let later = async {
+            sleep(secs(1)).await;
+            assert!(process.locks.all(["b", "a"]).try_lock().await.unwrap().is_none() && elapsed() < PERIOD);
+            process.locks.mutex("b").try_lock().await.unwrap()
+        };
+        let (set, mutex) = join(process.locks.all(["a", "b"]).try_lock(), later).await;
+        assert!(set.unwrap().is_none() && mutex.is_some());
+    });
+}
+
+#[test]
+fn calls_of_a_job_do_not_merge() {
+    after_a_restart(async |_, process| {
+        let job = process.locks.mutex("a").max_wait(Duration::ZERO);
+        assert_eq!(count_granted(ErrorKind::Busy, async || job.lock_for_job().await).await, 6);
     });
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use leasehold_macros::owned_future;
 
-use crate::acquire::grace::{CallGrace, IfBusy, NO_GRACE, take_seat};
+use crate::acquire::grace::{CallGrace, IfBusy, NO_GRACE};
 use crate::acquire::options::{CallKind, Callback};
 use crate::acquire::outage::{OUTAGE_RETRY_DELAY, tolerated_outage};
 use crate::acquire::reply_timeout::postponing;
@@ -323,7 +323,7 @@ impl MutexSet {
     /// Tries the locks after those `held`. If a grace period postpones the deadline, releases all and waits it out:
     /// on a ring, the locks of a healthy node would otherwise be blocked far beyond the caller's limit.
     ///
-    /// Fails only if the set gets no [seat](take_seat).
+    /// Fails only if the set gets no [seat](CallGrace::take_seat).
     async fn try_rest(
         &self,
         all: &[Mutex],
@@ -343,7 +343,7 @@ impl MutexSet {
         if held.is_empty()
             && let Some(turn) = grace.count_turn(keeper, names, mode, clock.now())
         {
-            seat = Some(take_seat(keeper, names, mode, if_busy)?);
+            seat = Some(grace.take_seat(keeper, names, mode, if_busy)?);
             clock.sleep_until(turn).await;
         }
         loop {
@@ -360,7 +360,7 @@ impl MutexSet {
                 return Ok(tried);
             };
             if seat.is_none() && grace.needs_seat(error) {
-                seat = Some(take_seat(keeper, names, mode, if_busy)?);
+                seat = Some(grace.take_seat(keeper, names, mode, if_busy)?);
             }
             let Some(again) = grace.count(keeper, error, asked) else { return Ok(tried) };
             if let (None, Some(Callback(callback))) = (margin_end, &self.template.options.on_outage) {

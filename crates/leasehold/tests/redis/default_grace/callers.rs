@@ -115,9 +115,8 @@ fn calls_beyond_the_lock_and_its_queue_are_turned_away_during_the_period() {
             "{error}"
         );
     }
-    for name in ["x", "y", "z"] {
-        assert!(in_time("the try is turned away", locks.mutex(name).try_lock()).unwrap().is_none());
-    }
+    assert!(in_time("the try is turned away", mutex.try_lock()).unwrap().is_none());
+    assert!(in_time("the try is turned away", set.try_lock()).unwrap().is_none());
     assert!(calls.next().now_or_never().is_none(), "four wait for each");
 
     drop(calls);
