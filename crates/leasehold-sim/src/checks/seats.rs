@@ -60,7 +60,8 @@ pub(crate) fn may_lack_a_seat(name: &str, mode: Mode, began: Duration) -> bool {
     };
     let process = Machine::current();
     let overlaps = |it: &&Rc<Entry>| {
-        let is_alike = it.process == process && it.mode == mode && it.names == [name];
+        // A set that has found one of its locks busy waits for that lock like any other call.
+        let is_alike = it.process == process && it.mode == mode && it.names.contains(&name);
         is_alike && it.ended.get().is_none_or(|ended| ended >= began)
     };
     setting_of(process) == Setting::Default

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::{ErrorKind, Fairness, Mode, Result};
 use leasehold_sim::backend::{Backend as _, add};
@@ -227,17 +227,17 @@ fn waiter_that_was_queued_before_the_restart_is_not_turned_away() {
     on_redis(async |redis, process| {
         let mutex = process.locks.mutex("a");
         let guard = mutex.lock().await.unwrap();
-        let (limited, unlimited) = (mutex.clone().max_queue(1), mutex.clone().max_queue(9));
-        let waiters = [limited, unlimited.clone(), unlimited.clone(), unlimited];
-        let waiting = join_all(waiters.map(async |it| it.lock().await.map(drop)));
-        let restart = async {
-            sleep(ms(500)).await;
-            restart_empty(&redis).await;
+        let mut first = mutex.clone().max_queue(1).lock().map_ok(drop).boxed_local();
+        assert!(timeout_at(now().plus(ms(500)), &mut first).await.is_none());
+        restart_empty(&redis).await;
+        // These fill the lock and the first waiter's queue, before that waiter hears of the period.
+        let mut later = join_all((0..2).map(|_| mutex.lock().map_ok(drop)));
+        assert!(timeout_at(now().plus(ms(500)), &mut later).await.is_none());
+        let finish = async {
             sleep(PERIOD * 2).await;
             guard.unlock().await.unwrap();
         };
-        let outcomes = join(waiting, restart).await.0;
-        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+        join(join(first, later), finish).await.0.0.unwrap();
     });
 }
 
