@@ -71,7 +71,7 @@ WITHOUT_COMMITS = {
     "holders",
     "peers",
     "reclaim",
-    *FEATURES,
+    *(FEATURES.keys() - {"faults"}),
     *POSTGRES,
     *DROPPING,
     *HANDLERS,
