@@ -16,9 +16,18 @@ from support import TIMEOUT, eventually
 BEGUN, ATTEMPTS, ROWS, WORKERS = map(Path, ["begun", "attempts", "rows", "workers"])
 HOOKS = """
 import time
+from contextlib import suppress
 from pathlib import Path
 from celery.signals import task_postrun, task_prerun, worker_ready
+from celery.worker.consumer import consumer
 from events import record, recorded
+
+# Celery 5.7 closes a lost connection to its broker twice. The second time can raise this error, which ends the worker.
+def ignore_more_errors(*call, ignore_errors=consumer.ignore_errors):
+    with suppress(AttributeError):
+        ignore_errors(*call)
+
+consumer.ignore_errors = ignore_more_errors
 
 def work(number, *_):
     began = time.monotonic()
