@@ -290,6 +290,7 @@ fn already_ran(past: PastRun, schedule: &leasehold::once::Schedule) -> Reply {
         let failed = match run.code() {
             0 => "",
             _ if run.was_stopped() => " and failed, because it was stopped; clear() lets it run again",
+            _ if run.may_have_finished() => " and failed, but may have finished; clear() lets it run again",
             _ => " and failed; retry_failed=True runs it again",
         };
         let error =

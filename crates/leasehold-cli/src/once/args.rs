@@ -43,7 +43,7 @@ pub(crate) struct OnceArgs {
     #[arg(long, value_name = "KEY", value_parser = slot, requires = "once_per")]
     pub(crate) slot: Option<String>,
 
-    /// With --cron or --once-per: run again if the earlier run failed
+    /// With --cron or --once-per: run again if the earlier run failed, unless its command exited 0
     #[arg(long, requires = "schedule")]
     pub(crate) retry_failed: bool,
 

@@ -52,6 +52,18 @@ pub(crate) fn clear_command(name: &Name, slot: Option<&str>) -> String {
     format!("leasehold jobs clear {slot}{}", argument(name))
 }
 
+const UNCONFIRMED: &str = "it may have finished, so no host retries it. If its work is not done";
+
+/// Why a failed run that exited 0 is not retried, and how to repeat it with `clear`, its [`clear_command`].
+pub(crate) fn unconfirmed(clear: &str) -> String {
+    format!("{UNCONFIRMED}, run `{clear}` and start it again")
+}
+
+/// Like [`unconfirmed`], for a job of a crontab. A cron runner does not go back to a tick that was cleared.
+pub(crate) fn unconfirmed_in_crontab(name: &Name) -> String {
+    format!("{UNCONFIRMED}, run `leasehold cron FILE --run {}`", quoted(name.as_bytes()))
+}
+
 /// When and where the job ran, and how that ended.
 pub(crate) fn summary(past: &PastRun, schedule: &Schedule) -> String {
     let (name, host, code) = (past.run.name(), escaped(past.run.host()), past.run.code());
@@ -75,6 +87,8 @@ pub(crate) fn message(past: &PastRun, schedule: &Schedule) -> String {
         format!("{summary}; check the clocks, then use `{clear}`")
     } else if past.run.was_stopped() {
         format!("{summary}; `{clear}` lets it run again")
+    } else if past.run.may_have_finished() {
+        format!("{summary}; {}", unconfirmed(&clear))
     } else if past.run.code() != 0 {
         format!("{summary}; --retry-failed runs it again")
     } else {

@@ -124,6 +124,13 @@ impl Recording {
         Ok(None)
     }
 
+    /// Keeps `--retry-failed` from repeating the run, because it may have finished.
+    pub(crate) fn mark_unconfirmed(&mut self) {
+        if let Some(run) = &mut self.pending {
+            run.mark_unconfirmed();
+        }
+    }
+
     /// Records the result for `--once-per`. Returns the status to exit with, or `None` if the lock is lost.
     pub(crate) async fn record(
         &mut self,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use leasehold::clock::sleep;
 use leasehold::keyed::{KeyedLocks, with_key};
-use leasehold::once::{DAY, Outcome, Schedule};
+use leasehold::once::{Begun, DAY, Outcome, Schedule};
 use leasehold::{Error, ErrorKind, Locks};
 use leasehold_sim::network::Fate::Refused;
 use leasehold_sim::network::script;
@@ -52,6 +52,27 @@ fn tick_that_has_failed_is_an_error_for_the_next_caller() {
         ));
         let next = Box::pin(job.run_once(&daily, async |_| Ok::<_, Error>(()))).await.unwrap();
         assert_eq!(next.into_result().unwrap_err().kind(), ErrorKind::RunFailed);
+    });
+}
+
+#[test]
+fn run_that_may_have_finished_is_retried_only_on_request() {
+    on_memory(async |_, process| {
+        let job = process.locks.mutex("a");
+        let yearly = Schedule::cron_in("@yearly", "UTC").unwrap().retry_failed(true);
+        let Begun::Due(guard, mut run) = Box::pin(job.begin_once(&yearly)).await.unwrap() else { panic!() };
+        run.mark_unconfirmed();
+        Box::pin(run.finish(guard, 121)).await.unwrap();
+        let next = Box::pin(job.run_once(&yearly, async |_| Ok::<_, Error>(()))).await.unwrap();
+        assert!(
+            matches!(&next, Outcome::Skipped(past) if past.run.may_have_finished() && !past.run.was_stopped())
+        );
+        assert_eq!(next.into_result().unwrap_err().kind(), ErrorKind::RunFailed);
+        let rerun = leasehold::internal::as_rerun(yearly);
+        assert!(matches!(
+            Box::pin(job.run_once(&rerun, async |_| Ok::<_, ()>(()))).await,
+            Ok(Outcome::Ran(_))
+        ));
     });
 }
 

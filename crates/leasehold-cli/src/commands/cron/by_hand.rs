@@ -34,9 +34,9 @@ pub(super) fn run(
         let name = quoted(name.as_bytes());
         return Err(Failure::usage(format!("the file has no job {name}; its jobs are: {names}")));
     };
-    let mut flags: Vec<_> = job.flags.iter().filter(|flag| *flag != "--retry-failed").cloned().collect();
+    let mut flags = job.flags.clone();
     // Without a window, a call just before a tick leaves that one to the runner.
-    flags.extend(["--retry-failed", "--may-be-late", "--tick-window=0"].map(String::from));
+    flags.extend(["--may-be-late", "--tick-window=0"].map(String::from));
     let mut variables = [inherited, job.variables()].concat();
     let mut args = run_arguments(name, &flags, &job.command, &mut variables)?;
     args.once.fails_if_paused = true;

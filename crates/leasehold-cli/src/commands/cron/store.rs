@@ -155,6 +155,13 @@ impl Store {
                 job.name,
                 past.when(&job.schedule)
             ),
+            None if past.run.may_have_finished() && !past.is_in_future() => {
+                format!(
+                    "{}; {}",
+                    once::summary(&past, &job.schedule),
+                    once::unconfirmed_in_crontab(&job.name)
+                )
+            }
             // Unlike with `run`, adding the option does not repeat this tick.
             None if past.run.code() != 0 && !past.is_in_future() => format!(
                 "{}; to let other hosts retry future failures, add --retry-failed to its \"# leasehold:\" comment",

@@ -4,7 +4,7 @@ use leasehold::once::Schedule;
 
 use super::plan::RunPlan;
 use crate::child::describe_process;
-use crate::once::clear_command;
+use crate::once::{clear_command, unconfirmed, unconfirmed_in_crontab};
 use crate::output::shell::quoted;
 
 /// Lists `count` background processes, of which these pids and names are known.
@@ -80,4 +80,15 @@ pub(super) fn for_doubtful_success(plan: &RunPlan) -> String {
         "warning: the command exited 0 after it was told to stop, so no host repeats it; if its work is not done, \
          {repeat}. Make it exit with a nonzero code when it is interrupted"
     )
+}
+
+/// How to repeat a scheduled job that has failed although it exited 0.
+pub(super) fn for_doubt(plan: &RunPlan) -> String {
+    let name = &plan.lock.names[0];
+    let advice = if plan.crontab.is_some() {
+        unconfirmed_in_crontab(name)
+    } else {
+        unconfirmed(&clear_command(name, plan.once.as_ref().and_then(Schedule::slot_key)))
+    };
+    format!("the command exited 0; {advice}")
 }

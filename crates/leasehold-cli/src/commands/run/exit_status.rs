@@ -66,7 +66,7 @@ mod tests {
             (Signal(9),  false,     false, Late,    None,         Code(137)),
         ];
         for case @ (status, timed_out, lost, record, interruption, result) in cases {
-            let end = JobEnd { status, executed: true, lost, timed_out, is_incomplete: false };
+            let end = JobEnd { status, executed: true, lost, timed_out, doubt: None };
             assert_eq!(decide(&end, record, interruption), result, "{case:?}");
         }
     }

@@ -7,7 +7,6 @@ use crate::child;
 use crate::exit::{self, ExitStatus};
 use crate::once::history::BACKGROUND_STOPPED;
 
-#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct JobEnd {
     pub(super) status: ExitStatus,
     /// Whether it is known to have been executed.
@@ -16,24 +15,28 @@ pub(super) struct JobEnd {
     pub(super) lost: bool,
     /// Whether it was stopped at its maximum run time.
     pub(super) timed_out: bool,
-    /// Whether it exited 0, but fails because its background work was stopped.
-    pub(super) is_incomplete: bool,
+    pub(super) doubt: Option<Doubt>,
+}
+
+/// Why a command that exited 0 has failed. It may have finished its work, so it is not retried.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Doubt {
+    /// Its background work was stopped.
+    Leftovers,
 }
 
 impl JobEnd {
     /// For a command that the runner had to kill, because the guardian failed.
     pub(super) fn killed(status: ExitStatus, lost: bool) -> Self {
-        Self { status, executed: false, lost, timed_out: false, is_incomplete: false }
+        Self { status, executed: false, lost, timed_out: false, doubt: None }
     }
 
     /// The status that the job's record and history get.
     pub(super) fn own_status(&self) -> ExitStatus {
-        if self.timed_out {
-            exit::TIMED_OUT.into()
-        } else if self.is_incomplete {
-            exit::WORK_STOPPED.into()
-        } else {
-            self.status
+        match self.doubt {
+            _ if self.timed_out => exit::TIMED_OUT.into(),
+            Some(Doubt::Leftovers) => exit::WORK_STOPPED.into(),
+            None => self.status,
         }
     }
 
@@ -41,7 +44,7 @@ impl JobEnd {
         match self.status {
             _ if self.lost && front_is_gone => State::Interrupted,
             _ if self.lost => State::Lost,
-            _ if self.timed_out || self.is_incomplete => State::Failed,
+            _ if self.timed_out || self.doubt == Some(Doubt::Leftovers) => State::Failed,
             ExitStatus::Code(0) => State::Succeeded,
             ExitStatus::Code(_) if !was_told_to_stop => State::Failed,
             ExitStatus::Signal(number) if !was_told_to_stop && !child::is_termination(number.into()) => {
@@ -56,7 +59,7 @@ impl JobEnd {
         match self.status {
             _ if self.lost => None,
             _ if self.timed_out => Some("time limit".into()),
-            _ if self.is_incomplete => Some(BACKGROUND_STOPPED.into()),
+            _ if self.doubt == Some(Doubt::Leftovers) => Some(BACKGROUND_STOPPED.into()),
             ExitStatus::Signal(number) => Some(format!("signal {}", child::signal_name(number.into()))),
             ExitStatus::Code(_) => (!self.executed).then(|| unstartable::CAUSE.into()),
         }

@@ -5,6 +5,7 @@ pub(crate) mod args;
 mod exit_status;
 mod explain;
 mod help;
+mod hook;
 mod job_end;
 mod late;
 mod loss;
@@ -54,7 +55,7 @@ pub(crate) fn run(
     supervise(store, &plan, argv, context)
 }
 
-/// A job of a crontab, started by hand. It differs from `run` only in its `variables`.
+/// A job of a crontab, started by hand. Unlike `run`, it has `variables`, and retries a run that may have finished.
 pub(crate) fn run_job(
     store: &str,
     args: RunArgs,
@@ -62,7 +63,9 @@ pub(crate) fn run_job(
     argv: &[OsString],
     context: Option<RunnerContext>,
 ) -> Result<ExitStatus, Failure> {
-    let plan = RunPlan { crontab: Some(variables), ..RunPlan::check(args).map_err(Failure::Flags)? };
+    let mut plan = RunPlan::check(args).map_err(Failure::Flags)?;
+    plan.once = plan.once.map(leasehold::internal::as_rerun);
+    plan.crontab = Some(variables);
     child::find_program(&plan.command[0]).map_err(|(code, why)| Failure::Exit(code, why))?;
     supervise(store, &plan, argv, context)
 }

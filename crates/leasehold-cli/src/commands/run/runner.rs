@@ -15,13 +15,14 @@ use serde_json::json;
 
 use super::args::OnAsk;
 use super::exit_status::{self, Record};
-use super::job_end::JobEnd;
+use super::hook::hook;
+use super::job_end::{Doubt, JobEnd};
 use super::late::LateRecord;
 use super::plan::{Call, RunPlan};
 use super::{advice, loss, unstartable};
 use crate::child::{
-    self, Descriptor, GuardianConfig, GuardianHandle, Hook, Message, OnLost, Report, RunnerContext,
-    SignalEvent, Signals, Survivors,
+    self, Descriptor, GuardianConfig, GuardianHandle, Message, OnLost, Report, RunnerContext, SignalEvent,
+    Signals, Survivors,
 };
 use crate::exit::{self, ExitStatus, Failure};
 use crate::lock::acquire::{acquire_again, acquire_locks, register, termination_status, unless_terminated};
@@ -407,7 +408,8 @@ impl<'a> Run<'a> {
             self.reporter.note("the system did not report the exit status of the command");
             exit::FAILURE.into()
         });
-        JobEnd { status, executed: report.executed, lost, timed_out: report.timed_out, is_incomplete }
+        let doubt = is_incomplete.then_some(Doubt::Leftovers);
+        JobEnd { status, executed: report.executed, lost, timed_out: report.timed_out, doubt }
     }
 
     /// Records the run, waits for `--hold-at-least`, and releases the locks.
@@ -417,6 +419,10 @@ impl<'a> Run<'a> {
         let own_code = outcome.own_status().code();
         if own_code == 0 && self.was_told_to_stop && !outcome.lost && self.plan.once.is_some() {
             self.reporter.note(&advice::for_doubtful_success(self.plan));
+        }
+        if outcome.doubt.is_some() && !outcome.lost && self.plan.once.is_some() {
+            self.recording.mark_unconfirmed();
+            self.reporter.note(&advice::for_doubt(self.plan));
         }
         let first = &guard.guards()[0];
         let record = self.record(first, &mut outcome).await;
@@ -662,20 +668,4 @@ impl<'a> Run<'a> {
             self.reporter.note(&message);
         }
     }
-}
-
-/// The hook for `--on-ask exec:`.
-fn hook(script: &str, request: &ReleaseRequest) -> Hook {
-    let cut = |text: &str| {
-        let end = (0..=text.len().min(Hook::MAX_VALUE_BYTES)).rev().find(|&end| text.is_char_boundary(end));
-        OsString::from(&text[..end.unwrap_or(0)])
-    };
-    let variables = [
-        ("LEASEHOLD_NAME", child::os_string(request.name.as_bytes())),
-        ("LEASEHOLD_TOKEN", request.token.to_string().into()),
-        ("LEASEHOLD_ASK_BY", cut(&request.by)),
-        ("LEASEHOLD_ASK_WHY", cut(&request.why)),
-    ];
-    let variables = variables.map(|(name, value)| (name.to_owned(), value));
-    Hook { script: script.into(), variables: variables.into() }
 }

@@ -28,6 +28,15 @@ fn failed_tick_runs_again_with_the_files_variables_until_it_succeeds() {
 }
 
 #[test]
+fn tick_that_may_have_finished_runs_again_only_by_hand() {
+    let env = with_job("--retry-failed", "echo ran; test -e fixed || sh work");
+    std::fs::write(env.path("work"), "sleep 120 &").unwrap();
+    assert_has(&env.expect(RUN, 121, "ran\n"), "`leasehold cron FILE --run report`");
+    env.expect("$L run --cron @yearly --time-zone UTC --retry-failed report -- echo ran", 121, "");
+    env.expect(&format!("touch fixed; {RUN} && {RUN}"), 0, "ran\n");
+}
+
+#[test]
 fn busy_lock_pause_and_stop_each_fail_without_a_run() {
     let env = with_job("--retry-failed", "echo ran; exec sleep 600");
     let holder = env.hold(&["report"]);

@@ -136,6 +136,18 @@ fn job_runs_once(first: &Host<'_>, second: &Host<'_>) {
     assert_eq!([first, second].map(|host| host.exits(0, job)), ["ran", ""]);
 }
 
+/// Neither version retries a run that today's command could not confirm, and either can clear it.
+fn unconfirmed_run_is_not_retried(first: &Host<'_>, second: &Host<'_>) {
+    let job = "run --once-per 1h --slot one --retry-failed unconfirmed";
+    let mut today = Host { program: LEASEHOLD, env: first.env }.command(job);
+    assert_eq!(today.args(["-c", "sleep 120 &"]).output().unwrap().status.code(), Some(121));
+    let retry = &format!("{job} -- echo ran");
+    assert_eq!([first, second].map(|host| host.exits(121, retry)), ["", ""]);
+    first.exits(1, "jobs check unconfirmed");
+    first.exits(0, "jobs clear unconfirmed --slot one");
+    assert_eq!([second, first].map(|host| host.exits(0, retry)), ["ran", ""]);
+}
+
 /// The release lists what today's command declares, and neither repeats the other's tick.
 fn declaration_is_shared(first: &Host<'_>, second: &Host<'_>) {
     let today = Host { program: LEASEHOLD, env: first.env };
@@ -206,6 +218,7 @@ fn shares(kind: Kind) {
             handle_passes_on,
             request_and_break_are_understood,
             job_runs_once,
+            unconfirmed_run_is_not_retried,
             declaration_is_shared,
             running_job_is_shared,
         ];

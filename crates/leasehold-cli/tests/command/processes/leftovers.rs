@@ -9,7 +9,7 @@ const DAEMON: &str =
     "setsid sh -c \": >up; exec sleep 120\" >/dev/null 2>&1 & until [ -e up ]; do sleep 0.01; done";
 
 #[test]
-fn stopped_work_is_a_failure_that_can_be_retried() {
+fn stopped_work_is_a_failure_that_is_not_retried() {
     for work in ["sh work &", "echo | tee >(sh work) >/dev/null", "timeout 200 sh work &"] {
         // macOS loses sight of a group whose parent has exited.
         if cfg!(leasehold_posix) && work.starts_with("timeout") {
@@ -26,8 +26,16 @@ fn stopped_work_is_a_failure_that_can_be_retried() {
         let run = &json_lines(&env.exits(0, ["jobs", "history", "--json", "x"]).stdout)[0];
         assert!(run["state"] == "failed" && run["code"] == 121, "{run}");
         env.expect(&format!("{job} x -- echo ran"), 121, "");
-        env.expect(&format!("{job} --retry-failed x -- echo ran"), 0, "ran\n");
+        let errors = env.expect(&format!("{job} --retry-failed x -- echo ran"), 121, "");
+        let clear = errors.split('`').nth(1).unwrap();
+        env.expect(&format!("{clear} >/dev/null && {job} x -- echo ran"), 0, "ran\n");
     }
+}
+
+#[test]
+fn own_exit_code_121_is_retried() {
+    let job = "$L run --once-per 1day --slot a --retry-failed x";
+    TestEnv::new().expect(&format!("{job} -c 'exit 121'; {job} -- echo ran"), 0, "ran\n");
 }
 
 #[test]

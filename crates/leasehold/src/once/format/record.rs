@@ -14,7 +14,10 @@ pub(crate) use crate::types::{KEY_PREFIX, LATEST_PREFIX, PERIOD_PREFIX};
 pub(crate) const CRON: &str = "cron";
 /// The code of a run that was stopped: the command's for a lost lock.
 const STOPPED_CODE: u8 = 123;
+/// No release retries a run that has this key, whatever its value.
 const STOPPED: &str = "stopped";
+/// The value of [`STOPPED`] for a run that [may have finished](Run::may_have_finished).
+const UNCONFIRMED: &str = "unconfirmed";
 const SLOT: &str = "slot";
 const TOKEN: &str = "token";
 const CODE: &str = "code";
@@ -86,6 +89,11 @@ pub(crate) fn encode(
         (CODE.into(), code.to_string()),
     ]);
     record
+}
+
+/// Marks the record of a failed run that [may have finished](Run::may_have_finished).
+pub(crate) fn mark_unconfirmed(record: &mut Record) {
+    record.metadata.insert(STOPPED.into(), UNCONFIRMED.into());
 }
 
 /// The record of a run that an operator stops.
@@ -166,7 +174,13 @@ impl Run {
 
     /// Whether an operator [stopped](crate::Locks::stop_job) it.
     pub fn was_stopped(&self) -> bool {
-        self.record.metadata.contains_key(STOPPED)
+        self.record.metadata.get(STOPPED).is_some_and(|value| value != UNCONFIRMED)
+    }
+
+    /// Whether it failed although its command exited 0, because `leasehold run` could not confirm that the work was
+    /// complete. [`retry_failed`](crate::once::Schedule::retry_failed) does not repeat such a run.
+    pub fn may_have_finished(&self) -> bool {
+        self.record.metadata.get(STOPPED).is_some_and(|value| value == UNCONFIRMED)
     }
 
     pub(crate) fn called(&self) -> Option<SystemTime> {

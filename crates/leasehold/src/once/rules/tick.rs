@@ -103,7 +103,7 @@ impl Call {
 
 /// Which record of a tick counts. A failure may still have its record after its retry has succeeded or was stopped.
 fn weight(run: &Run) -> impl Ord + use<> {
-    (run.code() == 0, run.was_stopped(), run.started())
+    (run.code() == 0, run.was_stopped(), run.may_have_finished(), run.started())
 }
 
 /// A call of a job with periods.

@@ -32,7 +32,8 @@ pub(crate) fn decide<'a>(
 
     for run in place.runs {
         let has_succeeded = run.code() == 0;
-        let failure_counts = !schedule.retry_failed || run.was_stopped();
+        let needs_operator = run.may_have_finished() && !schedule.is_rerun;
+        let failure_counts = !schedule.retry_failed || run.was_stopped() || needs_operator;
         // A past tick is not reopened, neither by a slow waiter nor by a clock that was set back.
         if has_succeeded || failure_counts || place.is_overtaken {
             return Ok(Verdict::Done(run));

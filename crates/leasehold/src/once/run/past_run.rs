@@ -44,7 +44,10 @@ impl PastRun {
         if run.code() == 0 {
             return Ok(());
         }
-        let (end, advice) = if run.was_stopped() {
+        let (end, advice) = if run.may_have_finished() {
+            let end = format!("failed with code {}, but may have finished", run.code());
+            (end, "check its work; `leasehold jobs clear` or clear_runs lets it run again")
+        } else if run.was_stopped() {
             ("was stopped".into(), "`leasehold jobs clear` or clear_runs lets it run again")
         } else {
             (format!("failed with code {}", run.code()), "retry_failed runs it again")

@@ -93,6 +93,11 @@ impl PendingRun {
         record.token() == Some(self.draft.token) && !record.was_stopped()
     }
 
+    /// Has the run recorded as one that [may have finished](Run::may_have_finished). Its code must not be zero.
+    pub fn mark_unconfirmed(&mut self) {
+        self.draft.is_unconfirmed = true;
+    }
+
     /// Takes over the run's entry in the history, which [`record`](Self::record) then leaves alone. For callers
     /// that know more about the end than its code.
     pub fn take_log(&mut self) -> Option<RunLog> {
@@ -199,6 +204,7 @@ pub(crate) struct Draft {
     pub(crate) began: Instant,
     /// Set by the first attempt to record it, so that an outage does not count as work.
     pub(crate) ended: OnceLock<Instant>,
+    pub(crate) is_unconfirmed: bool,
 }
 
 impl Draft {
@@ -207,6 +213,9 @@ impl Draft {
         let took = self.ended.get().map_or(elapsed, |ended| ended.since(self.began));
         let (times, now) = (self.started..self.started + took, self.started + elapsed);
         let mut record = record::encode(self.slot.text(), self.token, code, self.tick, times);
+        if self.is_unconfirmed {
+            record::mark_unconfirmed(&mut record);
+        }
         // Keep it for two periods if the store allows, so that late hosts and slow clocks still find it.
         let keep = match &self.slot {
             Slot::Key(_) => self.schedule.per.saturating_sub(elapsed),

@@ -208,8 +208,19 @@ async fn start(
     };
     let log = RunLog::open(guard, scheduled, history).await;
     check_held(job)?;
-    let (schedule, token, ended) = (schedule.clone(), job.token, OnceLock::new());
-    let draft = Draft { schedule, slot, replaces, latest, least_keep, tick, token, started, began, ended };
+    let draft = Draft {
+        schedule: schedule.clone(),
+        slot,
+        replaces,
+        latest,
+        least_keep,
+        tick,
+        token: job.token,
+        started,
+        began,
+        ended: OnceLock::new(),
+        is_unconfirmed: false,
+    };
     Ok(PendingRun::new(draft, log))
 }
 
