@@ -33,6 +33,9 @@ pub(crate) struct StopPolicy {
     pub(crate) margin: Duration,
     /// How long descendants may keep running after the command exits.
     pub(crate) linger: Duration,
+    /// How long they may keep running instead if stopping them would fail the run.
+    #[serde(default)]
+    pub(crate) linger_for_work: Duration,
     /// Whether the descendants count as the command's work instead, and may take as long as they need.
     #[serde(default)]
     pub(crate) waits_for_children: bool,
@@ -44,6 +47,8 @@ pub(crate) struct StopPolicy {
 impl StopPolicy {
     /// How often to repeat the kill while processes remain.
     pub(crate) const KILL_INTERVAL: Duration = Duration::from_millis(10);
+    /// Long enough for a program's own helpers, such as Python's fork server, to exit on a busy host.
+    const LINGER_FOR_WORK: Duration = Duration::from_secs(5);
 
     /// Fits the policy to the TTL. Four renewal intervals are reserved, so that a few slow replies do not
     /// stop the command.
@@ -68,6 +73,14 @@ impl StopPolicy {
             ));
         }
         let linger = kill_after.min(Duration::from_secs(1));
-        Ok(Self { on_lost, kill_after, margin, linger, waits_for_children: false, waits_for_shutdown })
+        Ok(Self {
+            on_lost,
+            kill_after,
+            margin,
+            linger,
+            linger_for_work: Self::LINGER_FOR_WORK,
+            waits_for_children: false,
+            waits_for_shutdown,
+        })
     }
 }

@@ -9,6 +9,8 @@ use crate::exit::ExitStatus;
 
 /// How long descendants are awaited before the user is told which.
 const REMINDER_DELAY: Duration = Duration::from_secs(60);
+/// How often to check whether unfinished work remains. Nothing reports that a process has become a daemon.
+const WORK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What to do to the command's process tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +34,8 @@ enum Phase {
     Lingering {
         until: Instant,
     },
+    /// That time is over, but stopping the descendants would fail the run, so they have a little longer.
+    Finishing,
     /// The command has exited, and descendants that were forwarded a SIGTERM stand in for it, together with their
     /// children. Any others are signalled and killed at these times, each of which is `None` once that is done.
     ShuttingDown {
@@ -55,6 +59,8 @@ pub(crate) struct StopSchedule {
     /// The signal that ended the wait for the descendants.
     wait_ended_by: Option<i32>,
     remind_at: Instant,
+    /// When [`Phase::Finishing`] ends.
+    finish_by: Instant,
 }
 
 impl StopSchedule {
@@ -68,6 +74,7 @@ impl StopSchedule {
             timed_out: false,
             wait_ended_by: None,
             remind_at: Instant::FAR,
+            finish_by: Instant::FAR,
         }
     }
 
@@ -104,6 +111,23 @@ impl StopSchedule {
                 // They may have left processes of their own.
                 (None, None) => Phase::Lingering { until: now.plus(self.policy.linger) },
             },
+            other => other,
+        };
+    }
+
+    #[cfg_attr(windows, allow(dead_code, reason = "leftovers never fail a run"))]
+    pub(crate) fn is_finishing(&self) -> bool {
+        self.phase == Phase::Finishing
+    }
+
+    /// Begins or ends the longer wait for descendants whose stop would fail the run. `any_remain` looks for them.
+    /// Call it before [`due`](Self::due), with the same time.
+    #[cfg_attr(windows, allow(dead_code, reason = "leftovers never fail a run"))]
+    pub(crate) fn follow_work(&mut self, any_remain: impl Fn() -> bool, now: Instant) {
+        let may_wait = || now < self.finish_by && any_remain();
+        self.phase = match self.phase {
+            Phase::Lingering { until } if now >= until && may_wait() => Phase::Finishing,
+            Phase::Finishing if !may_wait() => Phase::Lingering { until: now },
             other => other,
         };
     }
@@ -192,6 +216,7 @@ impl StopSchedule {
             other => other,
         };
         self.remind_at = now.plus(REMINDER_DELAY);
+        self.finish_by = now.plus(self.policy.linger_for_work);
     }
 
     /// When to report the descendants that are still awaited.
@@ -242,6 +267,7 @@ impl StopSchedule {
         match self.phase {
             Phase::Running | Phase::AwaitingChildren => self.stop_time(),
             Phase::Lingering { until } => until.min(self.stop_time()),
+            Phase::Finishing => now.plus(WORK_CHECK_INTERVAL).min(self.finish_by).min(self.stop_time()),
             Phase::ShuttingDown { clean_up_at, kill_at } => {
                 clean_up_at.or(kill_at).unwrap_or(Instant::FAR).min(self.stop_time())
             }
@@ -288,6 +314,7 @@ mod tests {
             kill_after: Duration::from_secs(5),
             margin: Duration::from_secs(1),
             linger: Duration::from_secs(2),
+            linger_for_work: Duration::from_secs(5),
             waits_for_children: false,
             waits_for_shutdown: true,
         };
@@ -403,6 +430,25 @@ mod tests {
             schedule.follow_shutdown(|| false, at(ended));
             let kills = actions(&mut schedule, ended..130).into_iter().filter(|it| it.1 == Action::Kill);
             assert!(kills.map(|it| it.0).min().is_some_and(|killed| killed <= ended + 7), "{ended}");
+        }
+    }
+
+    #[test]
+    fn only_unfinished_work_gets_the_longer_wait_and_never_beyond_the_lease() {
+        for (what, ended, work_until, first) in [
+            ("a daemon", 100, 0, (102, Action::CleanUp)),
+            ("a daemon beside brief work", 100, 104, (104, Action::CleanUp)),
+            ("endless work", 100, 200, (105, Action::CleanUp)),
+            ("no renewal", 121, 200, (124, Action::Signal(15))),
+        ] {
+            let mut schedule = schedule(TERM);
+            schedule.command_ended(at(ended));
+            let action = (ended..130).find_map(|now| {
+                assert!(schedule.next(at(now)) <= at(124), "{what}");
+                schedule.follow_work(|| now < work_until, at(now));
+                Some((now, schedule.due(at(now))?))
+            });
+            assert_eq!(action, Some(first), "{what}");
         }
     }
 

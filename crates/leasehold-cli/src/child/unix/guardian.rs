@@ -74,6 +74,8 @@ struct Guardian {
     /// How many processes the command left running, once counted.
     leftovers: Option<u32>,
     has_stopped_work: bool,
+    /// Whether any of them has got the longer wait for unfinished work.
+    has_awaited_work: bool,
     /// Whether a termination signal has been forwarded.
     was_interrupted: bool,
     /// Queued hooks, which run one at a time.
@@ -135,6 +137,7 @@ impl Guardian {
             signal_to: config.signal_to,
             leftovers: None,
             has_stopped_work: false,
+            has_awaited_work: false,
             was_interrupted: false,
             hooks: VecDeque::new(),
             hook: None,
@@ -155,7 +158,9 @@ impl Guardian {
                 return Ok(());
             }
             self.schedule.follow_shutdown(|| self.tree.is_shutting_down(), clock::now());
-            if let Some(action) = self.schedule.due(clock::now()) {
+            let now = clock::now();
+            self.follow_work(now);
+            if let Some(action) = self.schedule.due(now) {
                 self.act(action);
             }
             if self.schedule.take_reminder(clock::now()) {
@@ -164,6 +169,15 @@ impl Guardian {
             let control = (!self.runner_is_gone).then(|| self.control.as_fd());
             let until = self.schedule.next(clock::now()).min(self.schedule.reminder_time());
             self.wakeups.wait(until, [control, self.launcher.awaited()])?;
+        }
+    }
+
+    /// Gives the processes of a successful command more time, if stopping them would fail the run.
+    fn follow_work(&mut self, now: Instant) {
+        if self.status == Some(ExitStatus::Code(0)) && !self.was_interrupted {
+            let any_remain = || pending_terminations().next().is_none() && self.tree.has_work(self.hook);
+            self.schedule.follow_work(any_remain, now);
+            self.has_awaited_work |= self.schedule.is_finishing();
         }
     }
 
@@ -294,7 +308,7 @@ impl Guardian {
         left.sort_by_cached_key(|&(pid, _)| !self.tree.is_work(pid));
         let has_work =
             left.first().map_or_else(|| self.tree.has_unlisted_work(), |&(pid, _)| self.tree.is_work(pid));
-        self.has_stopped_work = has_work && !self.was_interrupted && pending_terminations().next().is_none();
+        self.has_stopped_work |= has_work && !self.was_interrupted && pending_terminations().next().is_none();
         self.leftovers = Some(u32::try_from(left.len()).unwrap_or(u32::MAX));
         for (pid, name) in left.into_iter().take(Message::MAX_LEFTOVERS) {
             socket::send(&self.control, &Message::Leftover { pid, name });
@@ -310,6 +324,10 @@ impl Guardian {
     fn forward(&mut self, number: i32, from_terminal: bool) {
         let Some(signal) = Signal::from_named_raw(number) else { return };
         let is_fatal = is_termination(number);
+        // The run ends within seconds anyway. Work that died of this signal would pass for finished.
+        if is_fatal && self.schedule.is_finishing() {
+            return;
+        }
         self.leaves_running &= !is_fatal;
         self.was_interrupted |= is_fatal;
         if is_fatal {
@@ -386,13 +404,15 @@ impl Guardian {
             // Waiting has failed, so nothing shows that the processes have exited.
             self.tree.terminate(Signal::KILL, clock::now());
         }
+        // A terminal or a service manager signals the work directly, so its exit does not show that it has finished.
+        let is_work_signalled = self.has_awaited_work && pending_terminations().next().is_some();
         let report = Report {
             status: self.status.map(|status| self.schedule.result(status)),
             executed: self.executed,
             cut_short: self.schedule.cut_short(),
             timed_out: self.schedule.timed_out(),
             leftovers: self.leftovers.unwrap_or(0),
-            has_stopped_work: self.has_stopped_work,
+            has_stopped_work: self.has_stopped_work || is_work_signalled,
             reaped_at: clock::now(),
         };
         socket::send(&self.control, &Message::Done(report));

@@ -24,7 +24,7 @@ pub(super) fn for_leftovers(
     was_told_to_stop: bool,
     has_failed: bool,
 ) -> String {
-    if was_told_to_stop {
+    if was_told_to_stop && !has_failed {
         return match plan.args.kill_after {
             Some(_) => "; if a program needs more time to stop, raise --kill-after".into(),
             None => "; only programs that get the forwarded signal may take their time: use `timeout --foreground`, \

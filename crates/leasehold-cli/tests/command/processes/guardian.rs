@@ -1,5 +1,5 @@
-//! How the guardian handles a stall or a key press before the command has started. The tests start it
-//! directly, because they could not stop a runner at the right microsecond.
+//! How the guardian handles a stall or a key press just before the command starts, or after it has exited. The
+//! tests start it directly, because they could not stop a runner at the right microsecond.
 #![allow(clippy::disallowed_methods, reason = "these tests use real time")]
 
 use std::fs::File;
@@ -15,7 +15,7 @@ use rustix::net::{
     AddressFamily, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
     recv, send, sendmsg, socketpair,
 };
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 
 use crate::common;
@@ -33,13 +33,17 @@ struct Guardian {
 
 impl Guardian {
     fn new(env: &TestEnv, on_lost: &Value, deadline: Duration, command: &[&str]) -> Self {
+        let grace = Duration::from_millis(200);
+        let policy =
+            json!({ "on_lost": on_lost, "kill_after": grace, "margin": grace / 10, "linger": grace });
+        Self::with_policy(env, &policy, deadline, command)
+    }
+
+    fn with_policy(env: &TestEnv, policy: &Value, deadline: Duration, command: &[&str]) -> Self {
         let (control, remote) = pair();
         let mut guardian = with_default_signals(LEASEHOLD);
         // The program's name selects its role.
         guardian.arg0("leasehold-guardian");
-        let grace = Duration::from_millis(200);
-        let policy =
-            json!({ "on_lost": on_lost, "kill_after": grace, "margin": grace / 10, "linger": grace });
         let config = json!({ "policy": policy, "deadline": deadline, "leaves_running": false });
         guardian.arg(config.to_string()).args(command).current_dir(env.dir.path());
         let guardian = guardian.stdin(Stdio::from(remote)).spawn().unwrap();
@@ -167,6 +171,61 @@ fn interrupt_before_the_start_reaches_the_command() {
     send_batch(&interrupted, &[json!({ "Signal": { "number": 2, "from_terminal": true } })]);
     assert!(interrupted.receive()["Started"].is_number());
     interrupted.expect_done(&json!({ "Signal": 2 }), false);
+}
+
+/// A guardian whose command has exited 0, and left work that finishes at SIGUSR1. Also returns the work's process group.
+fn awaiting_work(env: &TestEnv) -> (Guardian, Pid) {
+    let (none, long) = (Duration::ZERO, Duration::from_secs(120));
+    let policy = json!({ "on_lost": "Kill", "kill_after": none, "margin": none, "linger": none, "linger_for_work": long });
+    let script = "(trap ': >finished; exit' USR1; trap 'echo >resized' WINCH; echo >ready
+        while sleep 0.05; do :; done) 2>/dev/null &";
+    let guardian = Guardian::with_policy(env, &policy, NEVER, &["sh", "-c", script]);
+    guardian.send_stdin();
+    let command = common::parse_pid(&guardian.receive()["Started"].to_string());
+    env.await_file("ready");
+    common::eventually("the command is reaped", || common::state(command).is_none());
+    // It has looked for the work by the time it reads another message.
+    guardian.send(&json!({ "Signal": { "number": Signal::WINCH.as_raw(), "from_terminal": false } }));
+    env.await_file("resized");
+    (guardian, Pid::from_raw(command).unwrap())
+}
+
+fn has_stopped_work(guardian: &Guardian) -> bool {
+    let mut messages = std::iter::repeat_with(|| guardian.receive());
+    messages.find_map(|message| message["Done"]["has_stopped_work"].as_bool()).unwrap()
+}
+
+#[test]
+fn termination_signal_is_not_forwarded_to_awaited_work() {
+    let _serial = serialize();
+    let env = TestEnv::new();
+    let (guardian, _) = awaiting_work(&env);
+    for signal in [Signal::TERM, Signal::USR1] {
+        guardian.send(&json!({ "Signal": { "number": signal.as_raw(), "from_terminal": false } }));
+    }
+    assert!(!has_stopped_work(&guardian) && env.path("finished").exists());
+}
+
+#[test]
+fn loss_stops_awaited_work() {
+    let _serial = serialize();
+    let env = TestEnv::new();
+    let (guardian, _) = awaiting_work(&env);
+    guardian.send(&json!("Stop"));
+    assert!(has_stopped_work(&guardian));
+}
+
+/// As under systemd's default `KillMode`.
+#[test]
+fn awaited_work_that_is_signalled_directly_does_not_pass_for_finished() {
+    let _serial = serialize();
+    let env = TestEnv::new();
+    let (guardian, work) = awaiting_work(&env);
+    let pid = guardian.stop();
+    common::send(pid, Signal::TERM);
+    kill_process_group(work, Signal::TERM).unwrap();
+    common::send(pid, Signal::CONT);
+    assert!(has_stopped_work(&guardian));
 }
 
 /// Runs the helper that execs the command, with this guardian and deadline. Returns its exit code, its message to

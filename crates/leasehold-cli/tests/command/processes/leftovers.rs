@@ -74,3 +74,18 @@ fn kill_leftovers_is_a_flag_a_variable_and_a_setting() {
     env.expect("LEASEHOLD_KILL_LEFTOVERS=perhaps $L run x -- echo ran", 64, "");
     env.expect("$L run --kill-leftovers --leave-running x -- echo ran", 64, "");
 }
+
+#[test]
+fn work_that_ends_soon_is_awaited_whatever_kill_after_is() {
+    let script =
+        "$L run --kill-after 0 x -c '(while kill -0 $$; do :; done; sleep 0.2; echo done) 2>/dev/null &'";
+    assert_eq!(TestEnv::new().expect(script, 0, "done\n"), "");
+}
+
+#[test]
+fn failed_command_and_kill_leftovers_get_no_longer_wait() {
+    let env = TestEnv::new();
+    for (flags, code) in [("", 3), ("--kill-leftovers", 0)] {
+        env.expect(&format!("$L run -k 0 {flags} x -c '(sleep 4; echo done) & exit {code}'"), code, "");
+    }
+}

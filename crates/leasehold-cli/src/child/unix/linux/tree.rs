@@ -115,6 +115,11 @@ impl ProcessTree {
         belongs_to_command(pid, &self.started.borrow()) && !is_dead(pid)
     }
 
+    /// Whether any member is, apart from the subtree rooted at `hook`.
+    pub(crate) fn has_work(&self, hook: Option<i32>) -> bool {
+        self.has_unlisted_work() || self.members_except(hook).into_iter().any(|pid| self.is_work(pid))
+    }
+
     /// Whether the command's group has members that `/proc` cannot show.
     pub(crate) fn has_unlisted_work(&self) -> bool {
         is_foreign() && self.started.borrow().first().is_some_and(|&command| has_child_in(command))

@@ -124,6 +124,11 @@ impl ProcessTree {
         belongs_to_command(pid, &self.started.borrow())
     }
 
+    /// Whether any member of the command's group is. Other groups are found only when the job is signalled.
+    pub(crate) fn has_work(&self, _hook: Option<i32>) -> bool {
+        self.has_unlisted_work()
+    }
+
     /// Whether the command's group has members, although `ps` has shown none.
     pub(crate) fn has_unlisted_work(&self) -> bool {
         self.started.borrow().first().is_some_and(|&command| group_exists(command))
