@@ -45,6 +45,8 @@ pub(crate) enum Message {
     Stop,
     /// To the guardian: `--max-time` has passed.
     TimeUp,
+    /// To the guardian: processes that outlive the command get only `--kill-after`, even after a forwarded SIGTERM.
+    LimitShutdown,
     /// To the guardian: run this alongside the command, after any earlier hooks.
     Hook(Hook),
     /// Towards the command: forward this signal. If the terminal sent it, the command already has it.

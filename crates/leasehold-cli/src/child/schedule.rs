@@ -115,6 +115,15 @@ impl StopSchedule {
         };
     }
 
+    /// Ends that wait, and prevents a later one.
+    #[cfg_attr(windows, allow(dead_code, reason = "SIGTERM ends the whole job at once"))]
+    pub(crate) fn limit_shutdown(&mut self, now: Instant) {
+        self.policy.waits_for_shutdown = false;
+        if self.is_shutting_down() {
+            self.phase = Phase::Lingering { until: now.plus(self.policy.linger) };
+        }
+    }
+
     #[cfg_attr(windows, allow(dead_code, reason = "leftovers never fail a run"))]
     pub(crate) fn is_finishing(&self) -> bool {
         self.phase == Phase::Finishing
@@ -420,6 +429,14 @@ mod tests {
         assert_eq!(schedule.time_up(at(101)), Some(Action::Signal(15)));
         schedule.follow_shutdown(|| true, at(101));
         assert_eq!(actions(&mut schedule, 101..107), [(106, Action::Kill)]);
+    }
+
+    #[test]
+    fn shutdown_that_has_begun_can_be_limited() {
+        let mut schedule = shutting_down();
+        schedule.limit_shutdown(at(110));
+        schedule.follow_shutdown(|| true, at(110));
+        assert_eq!(actions(&mut schedule, 110..118), [(112, Action::CleanUp), (117, Action::Kill)]);
     }
 
     #[test]

@@ -217,6 +217,7 @@ impl Guardian {
             match socket::receive(&self.control) {
                 Received::Message(Message::Deadline(at)) => self.schedule.renewed(at),
                 Received::Message(Message::Stop) => self.stop(),
+                Received::Message(Message::LimitShutdown) => self.schedule.limit_shutdown(clock::now()),
                 Received::Message(Message::TimeUp) => {
                     // The command may have ended in time without having been reaped yet.
                     if !self.reap()

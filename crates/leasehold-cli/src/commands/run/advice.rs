@@ -17,20 +17,31 @@ pub(super) fn name_leftovers(known: &[(i32, String)], count: u32) -> String {
     }
 }
 
-/// The end of the message about background processes that were stopped. `has_failed` if they fail the run.
-pub(super) fn for_leftovers(
-    plan: &RunPlan,
-    known: &[(i32, String)],
-    was_told_to_stop: bool,
-    has_failed: bool,
-) -> String {
-    if was_told_to_stop && !has_failed {
-        return match plan.args.kill_after {
-            Some(_) => "; if a program needs more time to stop, raise --kill-after".into(),
-            None => "; only programs that get the forwarded signal may take their time: use `timeout --foreground`, \
-                     avoid setsid and `--signal-to command`, or add --wait-for-children"
-                .into(),
-        };
+/// When background processes were stopped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    /// After the command's own exit, and the run fails because of them.
+    Failure,
+    /// After the command's own exit, without changing the result.
+    Exit,
+    /// After a termination signal to `run`.
+    Signal,
+    /// After one from `--on-ask`.
+    Ask,
+}
+
+/// The end of the message about background processes that were stopped.
+pub(super) fn for_leftovers(plan: &RunPlan, known: &[(i32, String)], occasion: Occasion) -> String {
+    match occasion {
+        Occasion::Signal if plan.args.kill_after.is_none() => {
+            return "; only programs that get the forwarded signal may take their time: use `timeout --foreground`, \
+                    avoid setsid and `--signal-to command`, or add --wait-for-children"
+                .into();
+        }
+        Occasion::Signal | Occasion::Ask => {
+            return "; if a program needs more time to stop, raise --kill-after".into();
+        }
+        Occasion::Failure | Occasion::Exit => {}
     }
     if plan.args.leave_running || plan.args.wait_for_children || plan.args.kill_leftovers {
         return String::new();
@@ -46,7 +57,7 @@ pub(super) fn for_leftovers(
         ""
     };
     let wait = "--wait-for-children to let background work finish under the lock";
-    if has_failed {
+    if occasion == Occasion::Failure {
         format!(
             ", so the run has failed; {place}add {wait}, --leave-running for a service, or --kill-leftovers for a \
              helper that may be stopped{ssh}"

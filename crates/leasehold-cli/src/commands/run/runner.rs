@@ -13,6 +13,7 @@ use leasehold::store::Name;
 use leasehold::{Guard, GuardSet, Locks, Loss, Released};
 use serde_json::json;
 
+use super::advice::Occasion;
 use super::args::OnAsk;
 use super::exit_status::{self, Record};
 use super::hook::hook;
@@ -139,6 +140,8 @@ struct Run<'a> {
     front_is_gone: bool,
     /// Whether a termination signal arrived while the command ran.
     was_told_to_stop: bool,
+    /// Whether `--on-ask` has sent the command such a signal.
+    was_asked_to_stop: bool,
     ending: Ending,
 }
 
@@ -156,6 +159,7 @@ impl<'a> Run<'a> {
             has_named_survivors: Cell::new(false),
             front_is_gone: false,
             was_told_to_stop: false,
+            was_asked_to_stop: false,
             ending: Ending::Finished,
         }
     }
@@ -398,8 +402,13 @@ impl<'a> Run<'a> {
         let is_incomplete = has_succeeded && report.has_stopped_work && !self.plan.args.kill_leftovers;
         if report.leftovers > 0 || is_incomplete {
             let processes = advice::name_leftovers(&self.leftovers, report.leftovers);
-            let advice =
-                advice::for_leftovers(self.plan, &self.leftovers, self.was_told_to_stop, is_incomplete);
+            let occasion = match (is_incomplete, self.was_asked_to_stop, self.was_told_to_stop) {
+                (true, ..) => Occasion::Failure,
+                (_, true, _) => Occasion::Ask,
+                (.., true) => Occasion::Signal,
+                _ => Occasion::Exit,
+            };
+            let advice = advice::for_leftovers(self.plan, &self.leftovers, occasion);
             self.reporter.note(&format!("{stopped} {processes}, left running by the command{advice}"));
         }
         let outlived = report.reaped_at > guard.valid_until();
@@ -561,10 +570,15 @@ impl<'a> Run<'a> {
         code.into()
     }
 
-    fn handle_ask(&self, guardian: &GuardianHandle, request: &ReleaseRequest) {
+    fn handle_ask(&mut self, guardian: &GuardianHandle, request: &ReleaseRequest) {
         self.reporter.event("asked", request.details(), Some(request.message()));
         match &self.plan.args.on_ask {
             Some(OnAsk::Signal(number)) => {
+                // No supervisor follows an ask with SIGKILL, so a child that ignores the signal would keep the lock.
+                if child::is_termination(*number) {
+                    self.was_asked_to_stop = true;
+                    guardian.send(&Message::LimitShutdown);
+                }
                 guardian.send(&Message::Signal { number: *number, from_terminal: false });
             }
             Some(OnAsk::Exec(text)) => guardian.send(&Message::Hook(hook(text, request))),

@@ -139,6 +139,16 @@ fn second_signal_is_forwarded_after_the_command_has_exited() {
 }
 
 #[test]
+fn ask_frees_the_lock_even_if_a_child_ignores_term() {
+    let (env, run, pid) =
+        start(&[&BRISK[..], &["--on-ask", "term"]].concat(), "bash program terms; echo next");
+    env.exits(0, ["ask", "x", "--why", "hotfix", "-w", "60s"]);
+    assert!(run.exits(143).contains("raise --kill-after"));
+    assert!(!is_alive(pid));
+    assert_eq!(lines(&env, "terms"), 1);
+}
+
+#[test]
 fn cleanup_reaches_the_children_if_only_the_command_was_signalled() {
     let (env, run, _) =
         start(&[&PATIENT[..], &["--signal-to", "command"]].concat(), "bash program terms; echo next");
