@@ -22,6 +22,9 @@ pub(crate) struct GuardianConfig {
     pub(crate) group: Option<i32>,
     /// Whether processes may outlive a command that exits normally.
     pub(crate) leaves_running: bool,
+    /// Whether the run's result depends on [`Report::signal_before_success`].
+    #[serde(default)]
+    pub(crate) is_scheduled: bool,
     #[serde(default)]
     pub(crate) signal_to: SignalTarget,
 }
@@ -102,6 +105,8 @@ pub(crate) struct Report {
     pub(crate) leftovers: u32,
     /// Whether any of them was unfinished work: it was no daemon, and nobody had told the job to stop.
     pub(crate) has_stopped_work: bool,
+    /// The termination signal that reached the running command, if that then exited 0.
+    pub(crate) signal_before_success: Option<u8>,
     /// When the last process was reaped.
     #[serde(with = "BootTime")]
     pub(crate) reaped_at: Instant,

@@ -58,6 +58,8 @@ pub(crate) struct StopSchedule {
     timed_out: bool,
     /// The signal that ended the wait for the descendants.
     wait_ended_by: Option<i32>,
+    /// The last termination signal that reached the running command.
+    signalled_with: Option<i32>,
     remind_at: Instant,
     /// When [`Phase::Finishing`] ends.
     finish_by: Instant,
@@ -73,6 +75,7 @@ impl StopSchedule {
             cut_short: false,
             timed_out: false,
             wait_ended_by: None,
+            signalled_with: None,
             remind_at: Instant::FAR,
             finish_by: Instant::FAR,
         }
@@ -151,9 +154,25 @@ impl StopSchedule {
         }
     }
 
+    /// The termination signal that reached the running command, if that then exited 0.
+    pub(crate) fn signal_before_success(&self, command: ExitStatus) -> Option<u8> {
+        if command != ExitStatus::Code(0) {
+            return None;
+        }
+        self.signalled_with.map(|signal| u8::try_from(signal).unwrap_or(u8::MAX))
+    }
+
+    /// Remembers a termination signal, unless the command has already exited.
+    pub(crate) fn note_signal(&mut self, signal: i32) {
+        if self.phase == Phase::Running {
+            self.signalled_with = Some(signal);
+        }
+    }
+
     /// Handles a termination signal. It cancels the wait for descendants, because it does not reach a daemon, and a
     /// shell's background jobs ignore ^C.
     pub(crate) fn interrupt(&mut self, signal: i32, now: Instant) {
+        self.note_signal(signal);
         // Even a command that handles the signal and exits 0 cannot vouch for its background work.
         if self.policy.waits_for_children && self.is_working() {
             self.wait_ended_by = Some(signal);

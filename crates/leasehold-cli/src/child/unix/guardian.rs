@@ -101,8 +101,9 @@ impl Guardian {
         tree.report_to(&control)?;
         let mut user_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
         user_mask.remove(nix::sys::signal::SIGTTOU);
-        let allows_background = config.leaves_running || config.policy.waits_for_children;
-        if let Some(group) = config.group.filter(|_| allows_background) {
+        let must_see_signals =
+            config.leaves_running || config.policy.waits_for_children || config.is_scheduled;
+        if let Some(group) = config.group.filter(|_| must_see_signals) {
             // The command may exit on ^C before the front forwards it. In the same group, the signal is
             // already pending here by then.
             rustix::process::setpgid(None, Pid::from_raw(group))?;
@@ -325,6 +326,10 @@ impl Guardian {
     fn forward(&mut self, number: i32, from_terminal: bool) {
         let Some(signal) = Signal::from_named_raw(number) else { return };
         let is_fatal = is_termination(number);
+        // The command may have ended in time without having been reaped yet.
+        if is_fatal {
+            self.reap();
+        }
         // The run ends within seconds anyway. Work that died of this signal would pass for finished.
         if is_fatal && self.schedule.is_finishing() {
             return;
@@ -380,6 +385,10 @@ impl Guardian {
                 Ok(Some((pid, status))) if pid == self.command_pid => {
                     self.status = Some(exit_status(status));
                     self.executed = !self.launcher.never_executed();
+                    // A terminal or a service manager signals the command directly, before the runner can tell us.
+                    if let Some(signal) = pending_terminations().next() {
+                        self.schedule.note_signal(signal as i32);
+                    }
                     self.schedule.command_ended(clock::now());
                 }
                 Ok(Some((pid, _))) if Some(pid) == self.hook => {
@@ -413,7 +422,9 @@ impl Guardian {
             cut_short: self.schedule.cut_short(),
             timed_out: self.schedule.timed_out(),
             leftovers: self.leftovers.unwrap_or(0),
+            leftovers: self.leftovers.unwrap_or(0),
             has_stopped_work: self.has_stopped_work || is_work_signalled,
+            signal_before_success: self.status.and_then(|status| self.schedule.signal_before_success(status)),
             reaped_at: clock::now(),
         };
         socket::send(&self.control, &Message::Done(report));

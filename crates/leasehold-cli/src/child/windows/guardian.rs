@@ -278,6 +278,7 @@ impl<'a> Guardian<'a> {
 
 fn report(schedule: &StopSchedule, status: ExitStatus, leftovers: u32) -> Report {
     let (cut_short, timed_out) = (schedule.cut_short(), schedule.timed_out());
+    let signal_before_success = schedule.signal_before_success(status);
     let status = Some(schedule.result(status));
     // Windows has no sessions, so work cannot be told from a daemon.
     let has_stopped_work = false;
@@ -288,6 +289,7 @@ fn report(schedule: &StopSchedule, status: ExitStatus, leftovers: u32) -> Report
         timed_out,
         leftovers,
         has_stopped_work,
+        signal_before_success,
         reaped_at: clock::now(),
     }
 }

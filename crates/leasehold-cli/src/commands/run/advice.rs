@@ -2,10 +2,10 @@
 
 use leasehold::once::Schedule;
 
+use super::job_end::Doubt;
 use super::plan::RunPlan;
-use crate::child::describe_process;
+use crate::child::{describe_process, signal_name};
 use crate::once::{clear_command, unconfirmed, unconfirmed_in_crontab};
-use crate::output::shell::quoted;
 
 /// Lists `count` background processes, of which these pids and names are known.
 pub(super) fn name_leftovers(known: &[(i32, String)], count: u32) -> String {
@@ -77,29 +77,19 @@ pub(super) fn for_awaited(pid: i32, name: &str, was_told_to_stop: bool) -> Strin
     format!("still waiting for {}, {why}", describe_process(pid, name))
 }
 
-/// The warning for a job that exited 0 after a termination signal.
-pub(super) fn for_doubtful_success(plan: &RunPlan) -> String {
-    let name = &plan.lock.names[0];
-    let repeat = if plan.call.is_some() {
-        // A cron runner does not go back to a tick that was cleared.
-        format!("repeat it with `leasehold run --record {} -c 'COMMAND'`", quoted(name.as_bytes()))
-    } else {
-        let slot = plan.once.as_ref().and_then(Schedule::slot_key);
-        format!("run `{}` and start it again", clear_command(name, slot))
-    };
-    format!(
-        "warning: the command exited 0 after it was told to stop, so no host repeats it; if its work is not done, \
-         {repeat}. Make it exit with a nonzero code when it is interrupted"
-    )
-}
-
 /// How to repeat a scheduled job that has failed although it exited 0.
-pub(super) fn for_doubt(plan: &RunPlan) -> String {
+pub(super) fn for_doubt(plan: &RunPlan, doubt: Doubt) -> String {
     let name = &plan.lock.names[0];
     let advice = if plan.crontab.is_some() {
         unconfirmed_in_crontab(name)
     } else {
         unconfirmed(&clear_command(name, plan.once.as_ref().and_then(Schedule::slot_key)))
     };
-    format!("the command exited 0; {advice}")
+    match doubt {
+        Doubt::Leftovers => format!("the command exited 0; {advice}"),
+        Doubt::Signal(number) => {
+            let signal = signal_name(number.into());
+            format!("the command exited 0 after signal {signal}, so the run has failed; {advice}")
+        }
+    }
 }

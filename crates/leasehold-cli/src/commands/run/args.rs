@@ -115,6 +115,7 @@ pub(crate) struct RunArgs {
 const RUN_HELP: &str = "\
 Exit codes:
   the command's own, or 128+N if signal N ended it
+  (with --cron or --once-per: 128+N also if it exited 0 after termination signal N)
   (with --cron or --once-per: the code of the earlier run, or 0 if a job without --slot is paused)
   0     it succeeded, and the lock was held throughout
   64    invalid arguments

@@ -23,6 +23,8 @@ pub(super) struct JobEnd {
 pub(super) enum Doubt {
     /// Its background work was stopped.
     Leftovers,
+    /// It is a scheduled job, and got this termination signal. A shell's `trap` easily exits 0 halfway.
+    Signal(u8),
 }
 
 impl JobEnd {
@@ -36,6 +38,7 @@ impl JobEnd {
         match self.doubt {
             _ if self.timed_out => exit::TIMED_OUT.into(),
             Some(Doubt::Leftovers) => exit::WORK_STOPPED.into(),
+            Some(Doubt::Signal(number)) => ExitStatus::Signal(number),
             None => self.status,
         }
     }
@@ -45,6 +48,7 @@ impl JobEnd {
             _ if self.lost && front_is_gone => State::Interrupted,
             _ if self.lost => State::Lost,
             _ if self.timed_out || self.doubt == Some(Doubt::Leftovers) => State::Failed,
+            _ if self.doubt.is_some() => State::Interrupted,
             ExitStatus::Code(0) => State::Succeeded,
             ExitStatus::Code(_) if !was_told_to_stop => State::Failed,
             ExitStatus::Signal(number) if !was_told_to_stop && !child::is_termination(number.into()) => {
@@ -56,12 +60,17 @@ impl JobEnd {
 
     /// What its exit code does not say.
     pub(super) fn cause(&self) -> Option<String> {
-        match self.status {
+        match (self.doubt, self.status) {
             _ if self.lost => None,
             _ if self.timed_out => Some("time limit".into()),
-            _ if self.doubt == Some(Doubt::Leftovers) => Some(BACKGROUND_STOPPED.into()),
-            ExitStatus::Signal(number) => Some(format!("signal {}", child::signal_name(number.into()))),
-            ExitStatus::Code(_) => (!self.executed).then(|| unstartable::CAUSE.into()),
+            (Some(Doubt::Leftovers), _) => Some(BACKGROUND_STOPPED.into()),
+            (Some(Doubt::Signal(number)), _) => {
+                Some(format!("exit 0 after signal {}", child::signal_name(number.into())))
+            }
+            (None, ExitStatus::Signal(number)) => {
+                Some(format!("signal {}", child::signal_name(number.into())))
+            }
+            (None, ExitStatus::Code(_)) => (!self.executed).then(|| unstartable::CAUSE.into()),
         }
     }
 }

@@ -204,7 +204,8 @@ impl<'a> Run<'a> {
         let changed = guard.changed();
         let leaves_running = self.plan.args.leave_running;
         let (deadline, signal_to) = (guard.valid_until(), self.plan.args.signal_to);
-        let config = GuardianConfig { policy, deadline, group, leaves_running, signal_to };
+        let is_scheduled = self.plan.once.is_some();
+        let config = GuardianConfig { policy, deadline, group, leaves_running, is_scheduled, signal_to };
         if guard.remaining() <= policy.kill_after + policy.margin {
             let left = text::duration(guard.remaining());
             let why = format!(
@@ -417,7 +418,10 @@ impl<'a> Run<'a> {
             self.reporter.note("the system did not report the exit status of the command");
             exit::FAILURE.into()
         });
-        let doubt = is_incomplete.then_some(Doubt::Leftovers);
+        let doubt = match report.signal_before_success {
+            Some(number) if self.plan.once.is_some() && !report.timed_out => Some(Doubt::Signal(number)),
+            _ => is_incomplete.then_some(Doubt::Leftovers),
+        };
         JobEnd { status, executed: report.executed, lost, timed_out: report.timed_out, doubt }
     }
 
@@ -426,12 +430,12 @@ impl<'a> Run<'a> {
         let is_only_orphaned =
             outcome.lost && !loss::count(&guard, self.plan.policy, self.plan.lock.ttl, self.front_is_gone);
         let own_code = outcome.own_status().code();
-        if own_code == 0 && self.was_told_to_stop && !outcome.lost && self.plan.once.is_some() {
-            self.reporter.note(&advice::for_doubtful_success(self.plan));
-        }
-        if outcome.doubt.is_some() && !outcome.lost && self.plan.once.is_some() {
+        if let Some(doubt) = outcome.doubt
+            && !outcome.lost
+            && self.plan.once.is_some()
+        {
             self.recording.mark_unconfirmed();
-            self.reporter.note(&advice::for_doubt(self.plan));
+            self.reporter.note(&advice::for_doubt(self.plan, doubt));
         }
         let first = &guard.guards()[0];
         let record = self.record(first, &mut outcome).await;

@@ -172,17 +172,6 @@ fn stop_does_not_call_a_vanished_or_unknown_run_ended() {
 }
 
 #[test]
-fn success_after_a_signal_to_stop_warns() {
-    let env = TestEnv::new();
-    let job = env.start(
-        &["-q", "--once-per", "1day", "--slot", "v8"],
-        "trap 'exit 0' TERM; echo up; while sleep 0.1; do :; done",
-    );
-    job.signal(Signal::TERM);
-    assert!(job.exits(0).contains("exited 0 after it was told to stop"));
-}
-
-#[test]
 fn next_attempt_does_not_end_the_trouble() {
     let env = TestEnv::new();
     env.expect("$L run --record x -- false", 1, "");

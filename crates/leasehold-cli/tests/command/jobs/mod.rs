@@ -9,5 +9,6 @@ mod persistence;
 mod quorum;
 mod restarts;
 mod schedules;
+mod signals;
 mod ticks;
 mod zones;
