@@ -4,7 +4,7 @@
 //! It exits once the command's whole process tree is reaped. It has no access to the store. It never writes
 //! to the user's terminal or pipes, because a stalled reader would block it.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
@@ -71,8 +71,10 @@ struct Guardian {
     status: Option<ExitStatus>,
     leaves_running: bool,
     signal_to: SignalTarget,
-    /// How many processes the command left running, once counted.
-    leftovers: Option<u32>,
+    /// The processes that the command left running, and that had to be signalled.
+    leftovers: HashSet<i32>,
+    /// The pids and names of those that the last signal spared, once they have been listed.
+    spared: Option<Vec<(i32, String)>>,
     has_stopped_work: bool,
     /// Whether any of them has got the longer wait for unfinished work.
     has_awaited_work: bool,
@@ -136,7 +138,8 @@ impl Guardian {
             status: None,
             leaves_running: config.leaves_running,
             signal_to: config.signal_to,
-            leftovers: None,
+            leftovers: HashSet::new(),
+            spared: None,
             has_stopped_work: false,
             has_awaited_work: false,
             was_interrupted: false,
@@ -277,8 +280,8 @@ impl Guardian {
     fn act(&mut self, action: Action) {
         if self.schedule.cut_short() {
             self.notify_lost();
-        } else if self.leftovers.is_none() && !self.schedule.timed_out() {
-            self.report_leftovers();
+        } else if !self.schedule.timed_out() {
+            self.report_leftovers(action);
         }
         let kill_at = self.schedule.next(clock::now());
         let signal = match action {
@@ -297,23 +300,35 @@ impl Guardian {
         }
     }
 
-    fn report_leftovers(&mut self) {
-        let mut left = self.tree.leftovers(self.hook);
-        if self.schedule.is_shutting_down() {
-            let spared = self.tree.shutting_down();
-            left.retain(|(pid, _)| !spared.contains(pid));
-            if left.is_empty() {
-                return;
-            }
-        }
+    /// Reports the processes that `action` is about to signal for the first time.
+    fn report_leftovers(&mut self, action: Action) {
+        let mut left = match self.spared.take() {
+            // Another search would delay the kill.
+            Some(spared) if action == Action::Kill => spared,
+            _ => self.tree.leftovers(self.hook),
+        };
+        let spared = if self.schedule.is_shutting_down() {
+            let shutting_down = self.tree.shutting_down();
+            left.extract_if(.., |(pid, _)| shutting_down.contains(pid)).collect()
+        } else if action == Action::CleanUp {
+            let has_had_term = self.tree.has_had_term();
+            left.extract_if(.., |(pid, _)| has_had_term(*pid)).collect()
+        } else {
+            Vec::new()
+        };
+        self.spared = Some(spared);
+        // Last, because a process that has exited since the search is not among the spared ones either.
+        left.retain(|&(pid, _)| !self.leftovers.contains(&pid) && !self.tree.has_exited(pid));
         // Work comes first, because only a few processes are named.
         left.sort_by_cached_key(|&(pid, _)| !self.tree.is_work(pid));
         let has_work =
             left.first().map_or_else(|| self.tree.has_unlisted_work(), |&(pid, _)| self.tree.is_work(pid));
         self.has_stopped_work |= has_work && !self.was_interrupted && pending_terminations().next().is_none();
-        self.leftovers = Some(u32::try_from(left.len()).unwrap_or(u32::MAX));
-        for (pid, name) in left.into_iter().take(Message::MAX_LEFTOVERS) {
-            socket::send(&self.control, &Message::Leftover { pid, name });
+        for (pid, name) in left {
+            self.leftovers.insert(pid);
+            if self.leftovers.len() <= Message::MAX_LEFTOVERS {
+                socket::send(&self.control, &Message::Leftover { pid, name });
+            }
         }
     }
 
@@ -421,8 +436,7 @@ impl Guardian {
             executed: self.executed,
             cut_short: self.schedule.cut_short(),
             timed_out: self.schedule.timed_out(),
-            leftovers: self.leftovers.unwrap_or(0),
-            leftovers: self.leftovers.unwrap_or(0),
+            leftovers: u32::try_from(self.leftovers.len()).unwrap_or(u32::MAX),
             has_stopped_work: self.has_stopped_work || is_work_signalled,
             signal_before_success: self.status.and_then(|status| self.schedule.signal_before_success(status)),
             reaped_at: clock::now(),

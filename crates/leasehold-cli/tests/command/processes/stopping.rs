@@ -138,6 +138,24 @@ fn second_signal_is_forwarded_after_the_command_has_exited() {
     assert_eq!(lines(&env, "terms"), 2);
 }
 
+/// A zombie stands in for a process that exits while the guardian is searching.
+#[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+fn only_processes_that_had_to_be_stopped_are_reported() {
+    let daemon = "setsid bash -c '(until grep -qx sleep /proc/$$/comm; do :; done) & echo $$ $! > daemon; exec sleep 120'";
+    let (env, run, pid) = start(&PATIENT, &format!("{daemon} & bash program terms; echo next"));
+    let pids = env.await_file("daemon");
+    let (daemon, child) = pids.split_once(' ').unwrap();
+    let [daemon, child] = [daemon, child].map(parse_pid);
+    eventually("the daemon's child is a zombie", || state(child) == Some('Z'));
+    send_term(&env, &run);
+    eventually("the daemon is stopped", || !is_alive(daemon));
+    assert!(is_alive(pid));
+    fs::write(env.path("done"), "").unwrap();
+    let errors = run.exits(143);
+    assert!(errors.contains(&format!("stopped \"sleep\" (pid {daemon}), left running")), "{errors}");
+}
+
 #[test]
 fn ask_frees_the_lock_even_if_a_child_ignores_term() {
     let (env, run, pid) =

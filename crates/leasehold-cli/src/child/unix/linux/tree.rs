@@ -110,6 +110,13 @@ impl ProcessTree {
         self.members_except(hook).into_iter().map(|pid| (pid, name(pid))).collect()
     }
 
+    /// Whether a former member is gone, or a zombie.
+    #[expect(clippy::unused_self, reason = "the signature that macOS needs")]
+    pub(crate) fn has_exited(&self, pid: i32) -> bool {
+        // In this order, because a zombie may be reaped in between.
+        is_dead(pid) || group_of(pid).is_none()
+    }
+
     /// Whether a member is still doing the command's work.
     pub(crate) fn is_work(&self, pid: i32) -> bool {
         belongs_to_command(pid, &self.started.borrow()) && !is_dead(pid)
@@ -267,6 +274,12 @@ impl ProcessTree {
         let had_term = self.recipients_of_term();
         self.signal_chosen(Signal::TERM, |pid, group| !had_term(pid, group));
         self.signal(Signal::CONT, None);
+    }
+
+    /// Tells by a member's pid whether `clean_up` spares it.
+    pub(crate) fn has_had_term(&self) -> impl Fn(i32) -> bool {
+        let had_term = self.recipients_of_term();
+        move |pid| group_of(pid).is_some_and(|group| had_term(pid, group))
     }
 
     /// Whether a member that was forwarded a SIGTERM has yet to exit.

@@ -10,7 +10,8 @@ use std::os::fd::OwnedFd;
 use leasehold::clock::{self, Instant};
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, Signal, WaitOptions, WaitStatus, kill_process_group, test_kill_process_group, wait,
+    Pid, Signal, WaitOptions, WaitStatus, getpgid, kill_process_group, test_kill_process,
+    test_kill_process_group, wait,
 };
 
 use super::foreground::{Foreground, reclaim};
@@ -119,6 +120,12 @@ impl ProcessTree {
         members.map(|member| (member.pid, member.name)).collect()
     }
 
+    /// Whether a former member is gone.
+    #[expect(clippy::unused_self, reason = "the signature that Linux needs")]
+    pub(crate) fn has_exited(&self, pid: i32) -> bool {
+        Pid::from_raw(pid).is_none_or(|pid| test_kill_process(pid) == Err(Errno::SRCH))
+    }
+
     /// Whether a member is still doing the command's work.
     pub(crate) fn is_work(&self, pid: i32) -> bool {
         belongs_to_command(pid, &self.started.borrow())
@@ -162,6 +169,12 @@ impl ProcessTree {
     /// Like `terminate` with SIGTERM, but spares the group that has had one.
     pub(crate) fn clean_up(&self, kill_at: Instant) {
         self.terminate_except(self.had_term.get(), Signal::TERM, kill_at);
+    }
+
+    /// Tells by a member's pid whether `clean_up` spares it.
+    pub(crate) fn has_had_term(&self) -> impl Fn(i32) -> bool {
+        let spared = self.had_term.get().and_then(Pid::from_raw);
+        move |pid| spared.is_some_and(|group| getpgid(Pid::from_raw(pid)) == Ok(group))
     }
 
     /// Whether that group still has members.
