@@ -144,7 +144,7 @@ impl Recording {
         let Some(slot) = &self.pending else { return Some(status) };
         self.log.iter().for_each(RunLog::stop_timer);
         let code = status.code();
-        let (name, details) = (guard.name(), json!({ "slot": slot.slot(), "code": code }));
+        let details = json!({ "slot": slot.slot(), "code": code });
         let attempts = slot.record(guard, code);
         let written = await_record(guard, attempts, reporter, signals, terminated).await;
         let is_written = written.is_ok();
@@ -155,13 +155,6 @@ impl Recording {
                 reporter.note(&format!(
                     "if the store's clock is set back, the command may run for an earlier period: {error}"
                 ));
-            }
-            Ok(Recorded::NotKept) => {
-                let message = format!(
-                    "the run of {name} for slot \"{}\" was not recorded: it took longer than --once-per",
-                    slot.slot()
-                );
-                reporter.event("not-kept", details, Some(message));
             }
             Err(error) if error.kind() == ErrorKind::Lost => {
                 reporter.note(&format!("the command ran, and may run again: {error}"));

@@ -77,6 +77,28 @@ fn run_that_may_have_finished_is_retried_only_on_request() {
 }
 
 #[test]
+fn slot_counts_from_its_end_only_if_it_outlasts_its_period() {
+    on_memory(async |_, process| {
+        let slot = Schedule::every(secs(100)).unwrap().slot("v8").unwrap();
+        for (name, takes, remembered) in [("slow", 150, 100), ("quick", 40, 60)] {
+            let job = process.locks.mutex(name);
+            let runs = async || {
+                let work = job.run_once(&slot, async |_| {
+                    sleep(secs(takes)).await;
+                    Ok::<_, ()>(())
+                });
+                matches!(Box::pin(work).await.unwrap(), Outcome::Ran(_))
+            };
+            assert!(runs().await, "{name}");
+            sleep(secs(remembered - 5)).await;
+            assert!(!runs().await, "{name}");
+            sleep(secs(10)).await;
+            assert!(runs().await, "{name}");
+        }
+    });
+}
+
+#[test]
 fn call_without_a_zone_is_refused_if_the_job_has_another() {
     on_memory(async |_, process| {
         let (job, ours) = (process.locks.mutex("a"), Schedule::cron("0 2 * * *").unwrap());

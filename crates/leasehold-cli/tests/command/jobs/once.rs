@@ -421,23 +421,13 @@ fn record_expires_with_its_period(env: &TestEnv) {
         env.run(flags);
         runs(env) == 2
     });
-    // A run that outlasts its period leaves no record.
-    let long = |json: &[&str]| {
-        env.run(
-            [&["run", "--once-per", "1s", "--slot", "long"], json, &["x", "-c", "sleep 1.1; exit 3"]]
-                .concat(),
-        )
-    };
-    let output = long(&[]);
-    assert_eq!(output.status.code(), Some(3));
-    let expected = "leasehold: the run of x for slot \"long\" was not recorded";
-    assert!(text(&output.stderr).starts_with(expected), "{output:?}");
-    let output = long(&["--json", "--allow-eviction"]);
-    let events = json_lines(&output.stderr);
-    assert_eq!(event_names(&events), ["acquired", "started", "exited", "not-kept", "released"]);
-    assert_eq!((&events[3]["slot"], &events[3]["code"]), (&"long".into(), &3.into()));
-    let again = env.run(["run", "--once-per", "1s", "--slot", "long", "x", "-c", COUNT]);
-    assert!(!was_skipped(&again) && runs(env) == 3, "{again:?}");
+}
+
+#[test]
+fn slot_that_outlasts_its_period_is_recorded() {
+    let job = "$L run --json --once-per 1s --slot long x -c 'sleep 1.1; exit 3'";
+    let events = json_lines(TestEnv::new().expect(job, 3, "").as_bytes());
+    assert_eq!(event_names(&events), ["acquired", "started", "exited", "recorded", "released"]);
 }
 
 #[test]

@@ -27,8 +27,8 @@ const OVERTIME: Duration = Duration::from_secs(5);
 ///
 /// ```
 /// # fn report(recorded: leasehold::once::Recorded) {
-/// if let leasehold::once::Recorded::NotKept = recorded {
-///     eprintln!("the job took longer than its slot is remembered");
+/// if let leasehold::once::Recorded::NotAsLatest(error) = recorded {
+///     eprintln!("warning: {error}");
 /// }
 /// # }
 /// ```
@@ -39,8 +39,6 @@ pub enum Recorded {
     Kept,
     /// They find it, unless the store's clock is set back to an earlier period. The error says why.
     NotAsLatest(Error),
-    /// The run took longer than its slot is remembered, so nothing was written.
-    NotKept,
 }
 
 /// A run that has yet to be recorded; see [`Turn`](crate::once::Turn). If it is dropped instead, the next holder
@@ -216,18 +214,17 @@ impl Draft {
         if self.is_unconfirmed {
             record::mark_unconfirmed(&mut record);
         }
-        // Keep it for two periods if the store allows, so that late hosts and slow clocks still find it.
         let keep = match &self.slot {
+            // Without a record, every caller that has waited for this run would repeat it.
+            Slot::Key(_) if elapsed >= self.schedule.per => self.schedule.per,
             Slot::Key(_) => self.schedule.per.saturating_sub(elapsed),
+            // Two periods if the store allows, so that late hosts and slow clocks still find it.
             _ => self
                 .schedule
                 .two_periods(now)
                 .max(self.least_keep)
                 .min(job.store.guarantees().most_note_ttl()),
         };
-        if keep.is_zero() {
-            return Ok(Recorded::NotKept);
-        }
         record.metadata.insert(KEPT_UNTIL.into(), record::millis(now + keep).to_string());
         let record = &record;
         let write = |kind: String| async move {
