@@ -29,7 +29,7 @@ const REBOOT: Duration = Duration::from_secs(35);
 type Page = (&'static str, Procedure);
 
 const REDIS: Page = (
-    "concepts/grace.md",
+    "concepts/grace.md#Restart Redis",
     &[
         ("deployments", &["`leasehold acquire`"]),
         ("doctor", &["`leasehold doctor`"]),
