@@ -21,7 +21,7 @@ pub(super) const LINK: &str = "sentinel.md#repair-two-masters";
 const REPAIR: Procedure = &[
     ("stop-clients", &["Stop", "holders"]),
     ("back-up", &["every server", "data directory", "`BGSAVE`", "`rdb_bgsave_in_progress:0`", "`dump.rdb`"]),
-    ("choose", &["`DBSIZE`"]),
+    ("choose", &["`INFO keyspace`"]),
     ("remove", &["every sentinel", "`sentinel.conf`", "`SENTINEL REMOVE "]),
     ("keep", &["`REPLICAOF NO ONE`"]),
     ("passwords", &["`ACL SETUSER default >NEW`", "`CONFIG SET masterauth NEW`", "every server"]),
@@ -44,6 +44,9 @@ const PROMOTION: Procedure = &[
 
 const FINISHED_JOB: &str = "run --once-per 30days --slot x invoices -- echo ran";
 const PAUSED_JOB: &str = "run --record migrate -- echo ran";
+/// Besides database 0, the application has these, with `CARTS` keys in each.
+const DATABASES: [&str; 2] = ["1", "5"];
+const CARTS: u32 = 100;
 
 fn repair_steps() -> Vec<(&'static str, String)> {
     steps(PAGE, &section(PAGE, "Repair two masters"), REPAIR)
@@ -84,6 +87,18 @@ fn back_up(server: &RedisServer) {
     assert!(server.folder().join("dump.rdb").exists());
 }
 
+/// The keys of all databases.
+fn count_keys(server: &RedisServer) -> u32 {
+    let info = server.cli(&["INFO", "keyspace"]);
+    info.split(":keys=").skip(1).map(|rest| rest.split(',').next().unwrap().parse::<u32>().unwrap()).sum()
+}
+
+fn in_database(server: &RedisServer, database: &str, command: &[&str]) -> String {
+    let mut client = server.connect();
+    client.call(&["SELECT", database]).unwrap();
+    client.call(command).unwrap().to_string()
+}
+
 /// Follows the manual's steps.
 fn repair(env: &TestEnv, site: &mut Deployment) {
     let (mut kept, options) = (0, saved_options(&site.sentinels[0]));
@@ -92,10 +107,7 @@ fn repair(env: &TestEnv, site: &mut Deployment) {
         match name {
             "stop-clients" => {}
             "back-up" => servers.iter().for_each(back_up),
-            "choose" => {
-                let size = |at: &usize| servers[*at].cli(&["DBSIZE"]).parse::<u32>().unwrap();
-                kept = (0..servers.len()).max_by_key(size).unwrap();
-            }
+            "choose" => kept = (0..servers.len()).max_by_key(|at| count_keys(&servers[*at])).unwrap(),
             "remove" | "monitor" => run_step(&step, sentinels, &servers[kept]),
             "keep" => run_step(&step, &servers[kept..=kept], &servers[kept]),
             "passwords" | "save" => run_step(&step, servers, &servers[kept]),
@@ -131,8 +143,8 @@ fn runs(env: &TestEnv, job: &str) -> bool {
     text(&output.stdout) == "ran\n"
 }
 
-/// A group with an application's keys, a finished job and a paused one. Its password has changed without being saved,
-/// and one server has then come back with the old password and no data.
+/// A group with an application's keys in several databases, a finished job and a paused one. Its password has changed
+/// without being saved, and one server has then come back with the old password and no data.
 fn after_a_restart_of(restarted: usize) -> (TestEnv, Deployment) {
     let user = "user locks on >pw ~* &* +@all";
     let mut site = deployment([server(user), server(user)], 1, "");
@@ -140,6 +152,11 @@ fn after_a_restart_of(restarted: usize) -> (TestEnv, Deployment) {
     let env = TestEnv::with_store(format!("{login}?prefix=lock:&timeout=20s"));
     assert!(runs(&env, FINISHED_JOB) && runs(&env, PAUSED_JOB));
     env.exits(0, ["jobs", "pause", "migrate", "--for", "2days"]);
+    for database in DATABASES {
+        for number in 0..CARTS {
+            in_database(&site.servers[0], database, &["SET", &format!("cart:{number}"), "full"]);
+        }
+    }
     run_on(&site.servers[..1], "MSET order:1 paid order:2 sent");
     eventually("the replica has everything", || site.servers[1].cli(&["EXISTS", "order:2"]) == "1");
 
@@ -150,7 +167,7 @@ fn after_a_restart_of(restarted: usize) -> (TestEnv, Deployment) {
     drop(fs::remove_file(server.folder().join("dump.rdb")));
     server.set_client_password("OLD");
     server.restart();
-    assert_eq!(server.cli(&["DBSIZE"]), "0");
+    assert_eq!(count_keys(server), 0);
     (env, site)
 }
 
@@ -160,6 +177,9 @@ fn repair_and_find_the_data(env: &TestEnv, site: &mut Deployment) {
     follow_the_whole_procedure(env, site);
     for server in &site.servers {
         assert_eq!(server.cli(&["MGET", "order:1", "order:2"]), "paid\nsent", "the application's keys");
+        for database in DATABASES {
+            assert_eq!(in_database(server, database, &["DBSIZE"]), CARTS.to_string(), "database {database}");
+        }
     }
     assert_eq!([FINISHED_JOB, PAUSED_JOB].map(|job| runs(env, job)), [false; 2]);
 }
@@ -172,6 +192,12 @@ fn repair_keeps_the_data_if_an_empty_replica_was_promoted() {
     within(ROLE_CHANGE, "the restarted server is promoted", || site.master() == 1);
     detect_failures_slowly(&site);
     assert_eq!(masters(&site.servers), 2);
+    // Its clients have since written to the empty server, whose database 0 is now the larger one.
+    for number in 0..CARTS {
+        run_on(&site.servers[1..], &format!("SET session:{number} new"));
+    }
+    let sizes = [0, 1].map(|at| site.servers[at].cli(&["DBSIZE"]).parse::<u32>().unwrap());
+    assert!(sizes[0] < sizes[1], "{sizes:?}");
     repair_and_find_the_data(&env, &mut site);
     beside_a_holder_and_a_waiter(&env, || fail_over(&mut site));
 }
