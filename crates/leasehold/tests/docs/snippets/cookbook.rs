@@ -82,7 +82,7 @@ async fn schema_is_migrated_again_after_a_rollback() -> anyhow::Result<()> {
 async fn leaked_lock_stays_held() -> leasehold::Result<()> {
     let locks = leasehold::connect("memory:").await?;
     let slot = locks.mutex("lock:export:user:17").ttl(Duration::from_secs(60)).renew(false);
-    let slot = slot.beyond_grace(true); // or a store with a grace period below 60 s rejects the TTL
+    let slot = slot.beyond_grace(true); // needed only if the URL sets a shorter period, such as grace=30s
     match slot.try_lock().await? {
         Some(guard) => {
             guard.leak().await?; // stays locked for 60 s
