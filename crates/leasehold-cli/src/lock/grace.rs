@@ -1,7 +1,7 @@
 //! `--nonblock` and `--wait` are for a busy lock, so they do not count the time in the store's grace period.
 
 use leasehold::clock::{self, Instant};
-use leasehold::internal::{GraceWait, waiting_out_grace};
+use leasehold::internal::{GraceWait, default_grace_summary, waiting_out_grace};
 use leasehold::{Error, LockOptions, Locks, Result};
 
 use crate::output::log;
@@ -31,8 +31,12 @@ impl Deadline {
     }
 }
 
-/// The refusal's own advice is for a caller that does not wait.
 pub(super) fn waiting_message(refusal: &Error) -> String {
+    // Every new user of Redis sees this one, and it lasts only seconds.
+    if let Some(summary) = default_grace_summary(refusal) {
+        return format!("waiting, because {summary}");
+    }
+    // The refusal's own advice is for a caller that does not wait.
     format!("waiting, because {}", refusal.clone().advise("this command goes on afterwards"))
 }
 

@@ -43,7 +43,10 @@ fn first_commands_on_a_new_server_end_as_on_an_old_one() {
         (r#"h=$($L acquire -n x --ttl 10m) && $L release "$h""#, ""),
     ] {
         let errors = env_of(&RedisServer::fresh()).expect(script, 0, printed);
-        assert_one_line(&errors, &["waiting, because", "is new", "1s", "grace=off"]);
+        assert_eq!(
+            errors,
+            "leasehold: waiting, because the store is new or has restarted empty (grace period of 1s)\n"
+        );
     }
 }
 
@@ -53,12 +56,12 @@ fn restart_and_promotion_are_reported_once() {
     let mut server = RedisServer::start();
     server.cli(&["SAVE"]);
     server.restart();
-    assert_one_line(&env_of(&server).expect(ONCE, 0, "ran\n"), &["has restarted", "3s", "grace=off"]);
+    assert_one_line(&env_of(&server).expect(ONCE, 0, "ran\n"), &["has restarted", "3s"]);
 
     let replica = RedisServer::builder().replica_of(server.port()).start();
     eventually("it follows", || replica.cli(&["INFO", "replication"]).contains("master_link_status:up"));
     replica.cli(&["REPLICAOF", "NO", "ONE"]);
-    assert_one_line(&env_of(&replica).expect(ONCE, 0, "ran\n"), &["has taken over", "6s", "grace=off"]);
+    assert_one_line(&env_of(&replica).expect(ONCE, 0, "ran\n"), &["has taken over", "6s"]);
 }
 
 #[test]

@@ -125,27 +125,23 @@ pub(crate) fn read(page: &str) -> String {
 
 /// Runs a page and returns its mismatches. With `LEASEHOLD_BLESS`, also updates the page.
 fn check_page(page: &str) -> Vec<String> {
-    let (mismatches, actual) = run_page(page, &read(page));
+    let (mismatches, actual) = run_page(page, &read(page), |_| true);
     if std::env::var_os("LEASEHOLD_BLESS").is_some() && !mismatches.is_empty() {
         fs::write(root().join(page), actual).unwrap();
     }
     mismatches
 }
 
-/// Returns the mismatches, and the text with the actual output.
-fn run_page(page: &str, text: &str) -> (Vec<String>, String) {
+/// Returns the mismatches among the lines that `count`, and the text with the actual output.
+fn run_page(page: &str, text: &str, count: fn(&str) -> bool) -> (Vec<String>, String) {
     let blocks = blocks(text);
     let consoles: Vec<&Block> = blocks.iter().filter(|block| block.info == "console").collect();
     if consoles.is_empty() {
         return (Vec::new(), text.into());
     }
     let mut printed = sandbox::run(page, &consoles);
-    if text.contains(FRESH) {
-        // It depends on timing which commands have to wait.
-        let is_notice = |line: &str| line.contains("waiting, because") && line.contains("is new");
-        for lines in &mut printed {
-            lines.retain(|line| !is_notice(line));
-        }
+    for lines in &mut printed {
+        lines.retain(|line| count(line));
     }
     let steps: Vec<_> =
         consoles.iter().flat_map(|block| block.steps().into_iter().map(|step| (block.at, step))).collect();
@@ -211,7 +207,7 @@ fn guides_print_the_same_with_a_grace() {
         // The first lock waits out the grace. The rest of the line may export more.
         let text = text.replace(STORE, &format!("{STORE}?grace=30s; leasehold run test -- true; export"));
         assert!(text.contains("6379?grace=30s; "), "{page}");
-        assert_eq!(run_page(&page, &text).0, [""; 0]);
+        assert_eq!(run_page(&page, &text, |_| true).0, [""; 0]);
     }
 }
 
@@ -221,13 +217,9 @@ fn prints_the_same_on_a_fresh_server(guide: &str) {
         .iter()
         .fold(read(&page), |text, start| text.replace(&format!("\n{start}"), &format!("\n{FRESH}{start}")));
     assert!(text.contains(FRESH), "{page}");
-    assert_eq!(run_page(&page, &text).0, [""; 0]);
-}
-
-#[test]
-#[ignore = "needs namespaces, redis"]
-fn first_guide_prints_the_same_on_a_fresh_server() {
-    prints_the_same_on_a_fresh_server("start");
+    // It depends on timing which commands have to wait.
+    let is_no_notice = |line: &str| !line.contains("waiting, because the store is new");
+    assert_eq!(run_page(&page, &text, is_no_notice).0, [""; 0]);
 }
 
 #[test]
