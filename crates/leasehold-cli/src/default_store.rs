@@ -3,10 +3,17 @@
 use crate::cli::{Cli, Command, LocalStore};
 use crate::config::sources::Sources;
 use crate::habits;
+use crate::lock::enclosing::Enclosing;
 use crate::output::text::escaped;
 
 /// The user's embedded store.
 pub(crate) const DEFAULT_STORE: &str = "sqlite:";
+
+/// Whether `store` is the default one, perhaps written with its path.
+pub(crate) fn is_default(store: &str) -> bool {
+    let location = |url: &str| leasehold::Connector::new(url).location().ok();
+    location(store) == location(DEFAULT_STORE)
+}
 
 /// Why `--local-store deny` rejects the store, if it does.
 pub(crate) fn denial(cli: &Cli) -> Option<String> {
@@ -37,6 +44,14 @@ pub(crate) fn refusal(cli: &Cli) -> Option<String> {
             "{path} sets no store: add store = \"URL\" for a server that all hosts share, or store = \"sqlite:\" if \
              this is the only machine"
         ));
+    }
+    // Using the outer run's store instead would move a lock that other commands still take in the default one.
+    if Enclosing::is_store_chosen() {
+        return Some(
+            "no store is set, and this command does not inherit the store of the run that started it: export \
+             LEASEHOLD_STORE for both, or pass --store sqlite: here to use this user's local file"
+                .into(),
+        );
     }
     let (lock, has_cron, is_campaign) = match &cli.command {
         Command::Cron(_) => return Some(for_replicas("every host would run every job")),

@@ -1,4 +1,5 @@
-//! What a run passes on to the runs inside it: its owner, and the holds that last until they exit.
+//! What a run passes on to the runs inside it: its owner, the holds that last until they exit, and whether it
+//! has chosen a store.
 
 use leasehold::store::Name;
 use leasehold::{FencingToken, Guard, Owner};
@@ -20,13 +21,25 @@ pub(crate) struct Enclosing {
     holds: Vec<(Hold, String)>,
     /// Whether one of the runs has a `--max-time`, which ends any wait inside it.
     is_limited: bool,
+    /// Whether one of the runs uses another store than the default one. The URL stays out, since it may have a password.
+    #[serde(default)]
+    pub(crate) has_chosen_store: bool,
 }
 
 impl Enclosing {
     /// That of this process. The variable does not count in a process that has outlived or left its run.
     pub(crate) fn inherited() -> Self {
-        let text = std::env::var(VARIABLE).ok().filter(|_| !child::enclosing_runners().is_empty());
-        text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+        Self::from_variable().filter(|_| !child::enclosing_runners().is_empty()).unwrap_or_default()
+    }
+
+    /// Whether a run with a store of its own has started this process. It may have ended since, or a background
+    /// process of `--leave-running` would be refused only now and then.
+    pub(crate) fn is_store_chosen() -> bool {
+        Self::from_variable().is_some_and(|enclosing| enclosing.has_chosen_store)
+    }
+
+    fn from_variable() -> Option<Self> {
+        serde_json::from_str(&std::env::var(VARIABLE).ok()?).ok()
     }
 
     pub(crate) fn owner(&self) -> Option<Owner> {
@@ -73,6 +86,6 @@ impl Enclosing {
             bytes <= MAX_HOLDS_BYTES
         });
         let (owner, is_limited) = (owner.map(Owner::to_string), is_limited || self.is_limited);
-        serde_json::to_string(&Self { owner, holds: holds.collect(), is_limited }).ok()
+        serde_json::to_string(&Self { owner, holds: holds.collect(), is_limited, ..*self }).ok()
     }
 }

@@ -142,7 +142,7 @@ Environment:
   LEASEHOLD_CRON_CONFIG    under `leasehold cron`: that config file, from which nested commands read the password
   LEASEHOLD_ASK_BY         in the script of --on-ask exec: who asked for the lock
   LEASEHOLD_ASK_WHY        in the script of --on-ask exec: the reason
-  LEASEHOLD_ENCLOSING      for nested runs: the owner and the locks of the outer runs
+  LEASEHOLD_ENCLOSING      for nested runs: the owner and the locks of the outer runs, and whether they chose a store
   LEASEHOLD_COMMAND_PIDS   for nested runs: the process ids of the outer commands; not on Windows
   LEASEHOLD_RUNNERS        for nested runs: the ids of the outer runs; not on Linux
 

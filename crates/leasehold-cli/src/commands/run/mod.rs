@@ -21,6 +21,7 @@ use self::args::RunArgs;
 pub(crate) use self::plan::Call;
 use self::plan::RunPlan;
 use crate::child::{self, RunnerContext};
+use crate::default_store;
 use crate::exit::{self, ExitStatus, Failure};
 use crate::lock::nested::reenter;
 use crate::lock::reporter::Reporter;
@@ -34,7 +35,7 @@ pub(crate) fn run(
     argv: &[OsString],
     context: Option<RunnerContext>,
 ) -> Result<ExitStatus, Failure> {
-    let plan = RunPlan::check(args).map_err(Failure::Flags)?;
+    let plan = plan_for(store, args)?;
     if plan.args.explain {
         plan.lock.warnings.iter().for_each(|warning| log(warning));
         return finish(print(&explain::run(store, &plan).map_err(Failure::usage)?), 0);
@@ -63,11 +64,17 @@ pub(crate) fn run_job(
     argv: &[OsString],
     context: Option<RunnerContext>,
 ) -> Result<ExitStatus, Failure> {
-    let mut plan = RunPlan::check(args).map_err(Failure::Flags)?;
+    let mut plan = plan_for(store, args)?;
     plan.once = plan.once.map(leasehold::internal::as_rerun);
     plan.crontab = Some(variables);
     child::find_program(&plan.command[0]).map_err(|(code, why)| Failure::Exit(code, why))?;
     supervise(store, &plan, argv, context)
+}
+
+fn plan_for(store: &str, args: RunArgs) -> Result<RunPlan, Failure> {
+    let mut plan = RunPlan::check(args).map_err(Failure::Flags)?;
+    plan.lock.enclosing.has_chosen_store |= !default_store::is_default(store);
+    Ok(plan)
 }
 
 fn supervise(
@@ -96,7 +103,7 @@ pub(crate) fn run_tick(
     events: File,
     context: RunnerContext,
 ) -> Result<ExitStatus, Failure> {
-    let mut plan = RunPlan::check(args).map_err(Failure::Flags)?;
+    let mut plan = plan_for(store, args)?;
     plan.once = plan.once.map(|schedule| schedule.for_tick(tick)).transpose()?;
     (plan.crontab, plan.call) = (Some(variables), Some(call));
     plan.lock.is_tick = true;

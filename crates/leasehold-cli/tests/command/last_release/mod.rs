@@ -232,6 +232,17 @@ on_every_store!(shares; ignore "uses the last release: scripts/test compatibilit
 
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
+fn nested_run_inherits_the_owner() {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    let env = TestEnv::new();
+    for [outer, inner] in [[released.as_str(), LEASEHOLD], [LEASEHOLD, released.as_str()]] {
+        let line = format!("'{outer}' run --owner job-7 a -- '{inner}' run b -- $L show --json b");
+        env.expect(&format!("{line} | grep -c job-7"), 0, "1\n");
+    }
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
 fn works_beside_an_advisory_queue_on_consul() {
     let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
     let agent = ConsulAgent::start();

@@ -61,6 +61,46 @@ fn entry_point_of_a_container_needs_a_chosen_store_but_its_shell_does_not() {
 }
 
 #[test]
+fn command_inside_a_run_that_chose_a_store_needs_one_too() {
+    const OUTER: &str = "$L --store sqlite:outer.db run a";
+    for line in [
+        format!("{OUTER} -- $L run b -- echo ran"),
+        format!("{OUTER} -- $L run --reentrant a -- echo ran"),
+        format!("{OUTER} -- $L acquire --ttl 1m b"),
+        format!("{OUTER} -- $L hold --stdin b"),
+        format!("{OUTER} -- $L jobs pause b --for 1h"),
+        format!("echo '$L ls; exit' >script; {OUTER} -c 'sh script; exit'"),
+        format!("{OUTER} --leave-running -- $L ls"),
+        format!("LEASEHOLD_ENCLOSING=$({OUTER} --leave-running -- printenv LEASEHOLD_ENCLOSING) $L ls"),
+        "echo \"store = 'sqlite:~/outer.db'\" >c; $L --config c run a -- $L ls".into(),
+        "LEASEHOLD_STORE=sqlite:~/outer.db $L run a -- env -u LEASEHOLD_STORE $L ls".into(),
+        "sed -i 's/true/env -u LEASEHOLD_STORE $L ls/' crontab; $L --store sqlite:outer.db cron crontab --run a"
+            .into(),
+    ] {
+        assert_refused(&line, "export LEASEHOLD_STORE for both, or pass --store sqlite:");
+    }
+}
+
+#[test]
+fn nested_command_runs_if_it_has_a_store_or_the_outer_run_has_the_default_one() {
+    for outer in [
+        "$L run a --",
+        "$L --store sqlite: run a --",
+        "$L --store sqlite:.local/state/leasehold/locks.db run a --",
+        "$L --store sqlite:outer.db run a -- env LEASEHOLD_STORE=sqlite:",
+        "LEASEHOLD_STORE=sqlite:~/outer.db $L run a --",
+        "mkdir -p .config/leasehold; echo \"store = 'sqlite:~/outer.db'\" >.config/leasehold/config.toml; $L run a --",
+    ] {
+        let line = format!("{FRESH} umask 077; {outer} $L run b -- echo ran");
+        assert_eq!(TestEnv::new().expect(&line, 0, "ran\n"), "", "{outer}");
+    }
+    for inner in ["--store sqlite: run b -- true", "config show"] {
+        let line = format!("{FRESH} $L --store sqlite:outer.db run a -- $L {inner} >/dev/null");
+        assert_eq!(TestEnv::new().expect(&line, 0, ""), "", "{inner}");
+    }
+}
+
+#[test]
 fn everything_else_keeps_the_default_store() {
     for line in [
         "KUBERNETES_SERVICE_HOST=127.0.0.1 $L run x -- echo ran",
