@@ -44,6 +44,8 @@ fn python(tools: &str, arguments: &[&str], servers: &[(&str, String)]) {
         .current_dir(folder.path())
         .env("PYTHONPATH", folder.path())
         .env("LEASEHOLD_CONFIG", "/dev/null")
+        .env_remove("CI")
+        .env_remove("KUBERNETES_SERVICE_HOST")
         .env("LEASEHOLD_TEST_COMMAND", built("LEASEHOLD_TEST_COMMAND"))
         .envs(servers.iter().map(|(name, url)| (format!("LEASEHOLD_TEST_{name}"), url)))
         .status()

@@ -42,7 +42,8 @@ pub(crate) struct Cli {
     /// consul://host:8500, kubernetes:, sqlite:/path/to/file and others
     ///
     /// Defaults to LEASEHOLD_STORE, then to the configuration file, then to this user's embedded store, which
-    /// cron, --cron, --campaign and PID 1 use only if it is set as sqlite:. Keep passwords in the variable or the file, because all local users can read a command line.
+    /// cron, --cron, --campaign and PID 1 use only if it is set as sqlite:. So do --once-per and acquire in CI or
+    /// in a Kubernetes pod. Keep passwords in the variable or the file, because all local users can read a command line.
     /// `sqlite:~/file` is relative to the home directory. Other relative paths are accepted only on the
     /// command line.
     #[arg(long, global = true, value_name = "URL")]

@@ -53,25 +53,46 @@ pub(crate) fn refusal(cli: &Cli) -> Option<String> {
                 .into(),
         );
     }
-    let (lock, has_cron, is_campaign) = match &cli.command {
+    let (lock, once, is_campaign) = match &cli.command {
         Command::Cron(_) => return Some(for_replicas("every host would run every job")),
-        Command::Jobs(args) if args.declares_cron() => {
-            return Some(for_replicas("other hosts would not see this schedule"));
+        Command::Jobs(args) => {
+            let consequence = "other hosts would not see this schedule";
+            if args.declared()?.has_cron() {
+                return Some(for_replicas(consequence));
+            }
+            return in_pod_or_ci(consequence);
         }
-        Command::Run(args) => (&args.lock, args.once.has_cron(), args.campaign),
-        Command::Hold(args) => (&args.lock, args.once.has_cron(), false),
-        Command::Acquire(args) => return habits::shared_lock_file(&args.lock),
+        Command::Run(args) => (&args.lock, &args.once, args.campaign),
+        Command::Hold(args) => (&args.lock, &args.once, false),
+        Command::Acquire(args) => {
+            return in_pod_or_ci("every host would get its own lock")
+                .or_else(|| habits::shared_lock_file(&args.lock));
+        }
         _ => return None,
     };
-    if has_cron {
+    if once.has_cron() {
         Some(for_replicas("every host would run this --cron job"))
     } else if is_campaign {
         Some(for_replicas("every host would win its own --campaign"))
     } else if std::process::id() == 1 {
         Some(for_replicas("every container would get its own lock"))
+    } else if once.once_per.is_some()
+        && let Some(why) = in_pod_or_ci("every host would run this --once-per job")
+    {
+        Some(why)
     } else {
         habits::shared_lock_file(lock)
     }
+}
+
+/// The refusal in a Kubernetes pod or a CI job, where the next command probably has another home directory.
+fn in_pod_or_ci(consequence: &str) -> Option<String> {
+    let is_set = |name: &&str| {
+        let value = std::env::var_os(name).unwrap_or_default();
+        !(value.is_empty() || value == "0" || value.eq_ignore_ascii_case("false"))
+    };
+    let variable = ["KUBERNETES_SERVICE_HOST", "CI"].into_iter().find(is_set)?;
+    Some(format!("{} (a store is required because {variable} is set)", for_replicas(consequence)))
 }
 
 /// The configuration file, if the user has named one. `/dev/null` turns the configuration off on purpose.

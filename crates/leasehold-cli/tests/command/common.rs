@@ -250,9 +250,11 @@ pub(crate) fn with_default_signals(program: &str) -> Command {
     Command::new(program)
 }
 
-/// Runs the arguments in a new session without a terminal.
+/// Runs the arguments in a new session without a terminal, as if outside CI and Kubernetes.
 pub(crate) fn new_session() -> Command {
-    with_default_signals("setsid")
+    let mut command = with_default_signals("setsid");
+    command.env_remove("CI").env_remove("KUBERNETES_SERVICE_HOST");
+    command
 }
 
 /// A process that has printed its first line.

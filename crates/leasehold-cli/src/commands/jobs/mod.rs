@@ -15,6 +15,7 @@ use leasehold::Result;
 use self::declare::DeclareArgs;
 use self::list::ListArgs;
 use self::records::{clear, list_records, open, show_history};
+use crate::once::args::OnceArgs;
 use crate::{once, parse};
 
 #[derive(Args, Debug)]
@@ -31,8 +32,12 @@ pub(crate) struct JobsArgs {
 }
 
 impl JobsArgs {
-    pub(crate) fn declares_cron(&self) -> bool {
-        matches!(&self.command, Some(JobsCommand::Declare(args)) if args.once.has_cron())
+    /// The schedule of `jobs declare`.
+    pub(crate) fn declared(&self) -> Option<&OnceArgs> {
+        match &self.command {
+            Some(JobsCommand::Declare(args)) => Some(&args.once),
+            _ => None,
+        }
     }
 }
 

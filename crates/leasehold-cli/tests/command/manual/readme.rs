@@ -7,6 +7,9 @@ use std::process::Command;
 
 use super::book::read;
 
+/// The variables of a plain machine, a CI job and a Kubernetes pod.
+const MACHINES: [&[(&str, &str)]; 3] = [&[], &[("CI", "true")], &[("KUBERNETES_SERVICE_HOST", "127.0.0.1")]];
+
 /// The lines of the README's shell blocks.
 fn commands(text: &str) -> Vec<&str> {
     let mut inside = false;
@@ -23,12 +26,13 @@ fn commands(text: &str) -> Vec<&str> {
 }
 
 /// Runs `leasehold` with arguments parsed by a shell, expects success, and returns its output.
-fn run(arguments: &str, home: &Path) -> String {
+fn run(arguments: &str, home: &Path, variables: &[(&str, &str)]) -> String {
     let out = Command::new("/bin/sh")
         .args(["-c", &format!("\"$0\" {arguments}"), env!("CARGO_BIN_EXE_leasehold")])
         .env_clear()
         .env("LEASEHOLD_CONFIG", "/dev/null")
         .env("HOME", home)
+        .envs(variables.iter().copied())
         .env("PATH", std::env::var_os("PATH").unwrap())
         .output()
         .unwrap();
@@ -39,7 +43,7 @@ fn run(arguments: &str, home: &Path) -> String {
 /// The system's file may name a store on which the README's locks are in real use.
 #[test]
 fn commands_read_no_configuration() {
-    assert_eq!(run("config path", tempfile::tempdir().unwrap().path()), "/dev/null\n");
+    assert_eq!(run("config path", tempfile::tempdir().unwrap().path(), &[]), "/dev/null\n");
 }
 
 #[test]
@@ -48,12 +52,12 @@ fn first_command_runs_a_job_without_a_server() {
     let arguments = readme.lines().find_map(|line| line.strip_prefix("$ leasehold ")).unwrap();
     let home = tempfile::tempdir().unwrap();
     let mut tokens = Vec::new();
-    for _ in 0..2 {
-        let text = run(arguments, home.path());
+    for variables in MACHINES {
+        let text = run(arguments, home.path(), variables);
         let token = text.trim().strip_prefix("backing up with token ").unwrap();
         tokens.push(token.parse::<u64>().unwrap());
     }
-    assert!(tokens[0] < tokens[1], "{tokens:?}");
+    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
     assert!(home.path().join(".local/state/leasehold/locks.db").exists());
 }
 
@@ -61,7 +65,9 @@ fn first_command_runs_a_job_without_a_server() {
 fn cargo_run_starts_this_package_and_runs_a_job() {
     let readme = read("README.md");
     let arguments = commands(&readme)[0].strip_prefix("cargo run -- ").unwrap();
-    assert_eq!(run(arguments, tempfile::tempdir().unwrap().path()), "the backup runs\n");
+    for variables in MACHINES {
+        assert_eq!(run(arguments, tempfile::tempdir().unwrap().path(), variables), "the backup runs\n");
+    }
     assert!(read("crates/leasehold-cli/Cargo.toml").contains("\ndefault-run = \"leasehold\"\n"));
 }
 

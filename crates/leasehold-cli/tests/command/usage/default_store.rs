@@ -34,6 +34,24 @@ fn work_for_several_hosts_needs_a_chosen_store() {
 }
 
 #[test]
+fn periods_and_handles_need_a_chosen_store_in_ci_and_in_a_pod() {
+    for (variable, value) in [("CI", "true"), ("CI", "1"), ("KUBERNETES_SERVICE_HOST", "127.0.0.1")] {
+        for line in [
+            "run --once-per 30days --slot v8 x -- echo ran",
+            "hold --stdin --once-per 1day x",
+            "jobs declare --once-per 1day x",
+            "acquire --ttl 1m x",
+        ] {
+            assert_refused(&format!("{variable}={value} $L {line}"), &format!("because {variable} is set"));
+        }
+    }
+    for variables in ["CI=", "CI=0", "CI=false", "CI=False", "CI=1 LEASEHOLD_STORE=sqlite:"] {
+        let line = "$L acquire --ttl 1m y >/dev/null && $L run --once-per 1day x -- echo ran";
+        assert_eq!(TestEnv::new().expect(&format!("{FRESH} export {variables}; {line}"), 0, "ran\n"), "");
+    }
+}
+
+#[test]
 fn named_config_file_needs_a_store() {
     for line in ["$L --config c run x -- echo ran", "LEASEHOLD_CONFIG=c $L ls"] {
         assert_refused(line, "c sets no store: add store = \"URL\"");
@@ -106,6 +124,8 @@ fn everything_else_keeps_the_default_store() {
         "KUBERNETES_SERVICE_HOST=127.0.0.1 $L run x -- echo ran",
         "$L run --once-per 1year x -- echo ran",
         "$L run --record x -- echo ran",
+        "CI=1 $L run --record x -- echo ran",
+        "$L acquire --ttl 1m x | CI=1 $L release - && echo ran",
         "$L --config /dev/null run x -- echo ran",
         "$L --config c --store sqlite: run /var/lock/x -- echo ran",
         "$L --config c config show >/dev/null && echo ran",
