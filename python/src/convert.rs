@@ -117,7 +117,7 @@ pub(crate) fn duration(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duratio
 pub(crate) fn period(value: &Bound<'_, PyAny>) -> PyResult<Duration> {
     let Ok(text) = value.cast::<PyString>() else { return duration(value, "per") };
     let text = text.to_str()?;
-    leasehold::internal::parse_period(text).ok().or(leasehold::once::named_period(text)).ok_or_else(|| {
+    leasehold::internal::parse_duration(text).ok().or(leasehold::once::named_period(text)).ok_or_else(|| {
         invalid(value.py(), format!("per must be a period such as '15min', '1day' or '1month', not {text:?}"))
     })
 }

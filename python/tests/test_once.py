@@ -200,7 +200,7 @@ def test_zones_periods_and_windows_are_checked(locks, name):
         once(lambda: None)()
         with pytest.raises(AlreadyRan, match=shown), once:
             pass
-    with pytest.warns(UserWarning, match="means months"):
+    with pytest.raises(pyleasehold.InvalidArgument, match="'15min', '1day' or '1month'"):
         locks.once(name, per="5M")
     with pytest.raises(pyleasehold.InvalidArgument, match="a quarter"):
         locks.once(name, per=60, tick_window=16)

@@ -56,18 +56,17 @@ fn dispatch(
             log(&format!("warning: {warning}"));
         }
     }
-    let is_run = matches!(cli.command, Command::Run(_));
+    let misplaced = match &cli.command {
+        Command::Run(args) => separator::refusal(argv, &args.lock),
+        Command::Hold(args) => habits::command_for_hold(argv, &args.lock.names),
+        Command::Acquire(args) => habits::command_for_acquire(&args.lock),
+        _ => None,
+    };
     if let Some(lock) = cli.command.lock_args() {
-        let misplaced = if is_run {
-            separator::refusal(argv, lock)
-        } else {
-            habits::command_without_run(argv, &lock.names)
-        };
-        if let Some(why) = misplaced {
+        if let Some(why) = misplaced.or_else(|| hints::store_as_name(argv, &lock.names)) {
             return Err(Failure::usage(why));
         }
         lock.warnings.extend(habits::count_after_nonblock(argv, &lock.names));
-        lock.warnings.extend(hints::store_as_name(argv, &lock.names));
         if cli.store.is_none() {
             lock.warnings.extend(habits::lock_file(lock));
         }

@@ -1,13 +1,13 @@
 //! Recognises arguments that mean something else to `flock` or `consul lock`.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use clap::error::{ContextKind, ErrorKind};
 use leasehold::store::Escaped;
 
-use crate::child;
 use crate::lock::request::LockArgs;
 use crate::output::shell::quoted;
+use crate::{child, separator};
 
 /// A warning for `-n 3 job`, which also locks the name `3`.
 pub(crate) fn count_after_nonblock(argv: &[OsString], names: &[OsString]) -> Option<String> {
@@ -62,15 +62,24 @@ pub(crate) fn relative_path(lock: &LockArgs) -> Option<String> {
     })
 }
 
-/// The refusal of `hold job -- COMMAND` and `acquire job -- COMMAND`, which would lock every word.
-pub(crate) fn command_without_run(argv: &[OsString], names: &[OsString]) -> Option<String> {
+/// The refusal of `hold job -- COMMAND`, which would lock every word.
+pub(crate) fn command_for_hold(argv: &[OsString], names: &[OsString]) -> Option<String> {
     let after = argv.splitn(2, |word| word == "--").nth(1)?;
     let program =
         after.first().filter(|word| after.len() < names.len() && child::find_program(word).is_ok())?;
+    Some(would_not_run(program))
+}
+
+/// The refusal of `acquire job COMMAND`, with or without `--`, which would exit 0 as if the command had run.
+pub(crate) fn command_for_acquire(lock: &LockArgs) -> Option<String> {
+    separator::program_among_names(lock).map(|program| would_not_run(program))
+}
+
+fn would_not_run(program: &OsStr) -> String {
     let program = quoted(program.as_encoded_bytes());
-    Some(format!(
+    format!(
         "{program} would be locked as a name, and not run: write `leasehold run` to run it, or --and {program} to lock it"
-    ))
+    )
 }
 
 /// What to do instead of an option of `flock` that has no counterpart.

@@ -74,20 +74,22 @@ pub(crate) fn with_tip(mut error: Error, tip: String) -> Error {
     error
 }
 
-/// A warning for `run URL job`. A URL without a password is a plausible name if it stands alone, or beside `--store`.
+/// The refusal of `run URL job`. A URL without a password is a plausible name if it stands alone, or beside `--store`.
 pub(crate) fn store_as_name(argv: &[OsString], names: &[OsString]) -> Option<String> {
     let url = names.iter().filter_map(|name| name.to_str()).find(|name| is_store_url(name))?;
     let mut options = argv.iter().take_while(|word| *word != "--");
     let is_plausible =
         names.len() == 1 || options.any(|word| word.as_encoded_bytes().starts_with(b"--store"));
-    if is_plausible && password::secret_part(url).is_none() {
+    let as_name = if password::secret_part(url).is_some() {
+        "choose a name without a password, because `ls` shows names in full"
+    } else if is_plausible {
         return None;
-    }
-    Some(
-        "warning: a store's URL is locked as a name, which `ls` shows in full; put --store before it to use that \
-         store, or --and if it is a name"
-            .into(),
-    )
+    } else {
+        "--and if it is a name"
+    };
+    Some(format!(
+        "a store's URL would be locked as a name: put --store before it to use that store, or {as_name}"
+    ))
 }
 
 fn is_store_url(word: &str) -> bool {

@@ -16,13 +16,18 @@ const HIDDEN: &str = "...";
 /// How many places are tried for the `--`. Each costs a parse of the whole line.
 const MAX_PLACES: usize = 32;
 
-/// The refusal of a name after the first that is a program. Otherwise a command meant for it would run here.
-pub(crate) fn refusal(argv: &[OsString], lock: &LockArgs) -> Option<String> {
+/// A name after the first that is a program.
+pub(crate) fn program_among_names(lock: &LockArgs) -> Option<&OsString> {
     // Searching the PATH for each name would delay the refusal of so many by seconds.
     if lock.names.len() + lock.and.len() > MAX_NAMES {
         return None;
     }
-    let program = quoted(lock.names.iter().skip(1).find(|name| is_program(name))?.as_encoded_bytes());
+    lock.names.iter().skip(1).find(|name| is_program(name))
+}
+
+/// The refusal of a program among the names of `run`. Otherwise a command meant for it would run here.
+pub(crate) fn refusal(argv: &[OsString], lock: &LockArgs) -> Option<String> {
+    let program = quoted(program_among_names(lock)?.as_encoded_bytes());
     let mut lines =
         vec![format!("{program} is a program, but it would be locked as a name, so nothing was run")];
     if let Some(line) = corrected(argv) {

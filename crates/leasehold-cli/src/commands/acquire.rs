@@ -37,8 +37,8 @@ pub(crate) struct AcquireArgs {
     pub(crate) json: bool,
 }
 
-const TTL_HELP: &str = "How long the lock stays held, unless it is renewed or released. Required, here or in the \
-                        configuration";
+const TTL_HELP: &str = "How long the lock stays held, unless it is renewed or released. Required, even if a TTL is \
+                        configured";
 
 const ACQUIRE_HELP: &str = "\
 Prints one line per lock with three tab-separated columns: name, fencing token and handle. Any process can \
@@ -59,9 +59,10 @@ pub(crate) async fn run(store: &str, args: &AcquireArgs) -> Result<ExitStatus, F
     let info = ProcessInfo { ttl: Some(args.lock.ttl), ..ProcessInfo::this_process(ACQUIRE, false) };
     let mut lock = LockRequest::check(&args.lock, info).map_err(Failure::Flags)?;
     lock.refuses_eviction = !args.allow_eviction;
-    if !args.lock.is_ttl_given {
+    if !args.lock.has_ttl_flag {
         return Err(Failure::usage(
-            "nothing renews a lock from `acquire`, so it needs a TTL that outlasts the work: add one, such as --ttl 30m",
+            "nothing renews a lock from `acquire`, so it needs a TTL that outlasts the work: add one to the \
+             command line, such as --ttl 30m",
         ));
     }
     Ok(acquire_and_print(store, &lock, args.json).await.err().unwrap_or(ExitStatus::Code(0)))

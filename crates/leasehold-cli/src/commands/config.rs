@@ -44,7 +44,7 @@ Each setting comes from the command line, the environment, the user's file or th
   store = \"redis://db:6379\"         LEASEHOLD_STORE
   local-store = \"deny\"              LEASEHOLD_LOCAL_STORE
   [run]                             (for run, hold, acquire)
-  ttl = \"30s\"                       LEASEHOLD_TTL
+  ttl = \"30s\"                       LEASEHOLD_TTL (not acquire)
   wait = \"10s\"                      LEASEHOLD_WAIT
   kill-after = \"5s\"                 LEASEHOLD_KILL_AFTER
   kill-leftovers = true             LEASEHOLD_KILL_LEFTOVERS

@@ -56,12 +56,12 @@ pub(crate) fn parse(argv: &[OsString]) -> Result<(Cli, Settings), ParseError> {
         cli.store = Some(url);
         settings.store_file = Some(path);
     }
-    let is_ttl_given =
-        is_on_command_line(&matches, "ttl") || settings.found.iter().any(|found| found.setting.id() == "ttl");
+    let is_ttl_configured = settings.found.iter().any(|found| found.setting.id() == "ttl");
     if let Some(lock) = cli.command.lock_args() {
-        lock.is_ttl_given = is_ttl_given;
+        lock.has_ttl_flag = is_on_command_line(&matches, "ttl");
         // A job's deadlines are set before it connects, so the default is cut to the store's grace here.
-        if !is_ttl_given
+        if !lock.has_ttl_flag
+            && !is_ttl_configured
             && let Some(grace) =
                 cli.store.as_ref().and_then(|url| leasehold::Connector::new(url).shortest_grace())
         {

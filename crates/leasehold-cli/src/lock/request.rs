@@ -68,9 +68,9 @@ pub(crate) struct LockArgs {
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse::duration)]
     pub(crate) ttl: Duration,
 
-    /// Whether that is from the command line or the configuration.
+    /// Whether that is from the command line.
     #[arg(skip)]
-    pub(crate) is_ttl_given: bool,
+    pub(crate) has_ttl_flag: bool,
 
     /// Allow a --ttl above the grace in the store's URL. After a restart or failover, the lock can then get a second holder
     #[arg(long)]

@@ -26,7 +26,7 @@ pub(crate) struct OnceArgs {
     /// By default, days start at midnight UTC, and weeks on Thursday. With any --time-zone, even UTC, weeks start on
     /// Monday. Months and years follow the calendar
     #[arg(long, value_name = "DURATION", value_parser = period)]
-    pub(crate) once_per: Option<Period>,
+    pub(crate) once_per: Option<Duration>,
 
     /// The time zone of the schedule, such as Europe/Berlin, UTC or local [default: local for --cron, unless the job has a zone with other ticks, which is an error; for
     /// --once-per, UTC with weeks from Thursday]
@@ -75,14 +75,6 @@ pub(crate) struct OnceArgs {
     pub(crate) fails_if_paused: bool,
 }
 
-/// The value of `--once-per`.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Period {
-    pub(crate) length: Duration,
-    /// Whether it has the unit `M`, which is easily taken for minutes.
-    pub(crate) is_ambiguous: bool,
-}
-
 impl OnceArgs {
     /// Checks that `lock` can be the job's, adds what the job needs, and returns its schedule. The error is a usage
     /// message.
@@ -103,7 +95,6 @@ impl OnceArgs {
         if lock.names.len() > 1 {
             return Err(format!("{flag} takes exactly one lock"));
         }
-        lock.warnings.extend(self.warning().map(String::from));
         let mut schedule = self.schedule()?;
         if self.may_be_late {
             schedule = schedule.may_be_late(true);
@@ -118,14 +109,9 @@ impl OnceArgs {
         self.cron.is_some()
     }
 
-    pub(crate) fn warning(&self) -> Option<&'static str> {
-        let is_ambiguous = self.once_per.is_some_and(|per| per.is_ambiguous);
-        is_ambiguous.then_some("warning: M in --once-per means months; write 5min or 5months")
-    }
-
     /// That of `--cron` or `--once-per`. The error is a usage message.
     pub(crate) fn schedule(&self) -> Result<Schedule, String> {
-        let per = self.once_per.map_or_default(|per| per.length);
+        let per = self.once_per.unwrap_or_default();
         if per > MAX_TTL {
             return Err("--once-per is more than 366 days".into());
         }
@@ -168,7 +154,7 @@ fn zone(text: &str) -> Result<String, String> {
     accepted(text, Schedule::time_zone)
 }
 
-fn period(text: &str) -> Result<Period, String> {
+fn period(text: &str) -> Result<Duration, String> {
     let span = match named_period(text) {
         Some(span) => span,
         None if text.contains(['*', '@']) => {
@@ -177,13 +163,9 @@ fn period(text: &str) -> Result<Period, String> {
         None if text.starts_with(char::is_alphabetic) => {
             return Err("expected a length such as 15min, or hourly, daily, weekly, monthly or yearly".into());
         }
-        None => leasehold::internal::parse_period(text)?,
+        None => leasehold::internal::parse_duration(text)?,
     };
-    if span < Duration::from_secs(1) {
-        Err("the minimum is 1s".into())
-    } else {
-        Ok(Period { length: span, is_ambiguous: text.contains('M') })
-    }
+    if span < Duration::from_secs(1) { Err("the minimum is 1s".into()) } else { Ok(span) }
 }
 
 pub(crate) fn slot(text: &str) -> Result<String, String> {

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::control::line;
 use super::records::open;
 use crate::once::args::OnceArgs;
-use crate::output::{log, text};
+use crate::output::text;
 
 #[derive(Args, Debug)]
 #[command(mut_args = arrange, mut_group("schedule", |group| group.required(true)))]
@@ -43,7 +43,6 @@ fn arrange(argument: Arg) -> Arg {
 
 pub(super) async fn run(store: &str, args: &DeclareArgs, json: bool) -> Result<(String, u8)> {
     let schedule = args.once.schedule().map_err(Error::invalid)?;
-    args.once.warning().inspect(|warning| log(warning));
     let (name, locks) = open(store, &args.name).await?;
     let is_new = Box::pin(locks.declare_job(name.as_bytes(), &schedule)).await?;
     let what = if is_new { "now has" } else { "keeps" };

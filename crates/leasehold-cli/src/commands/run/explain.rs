@@ -123,7 +123,7 @@ fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
         "kill_after_ms": millis(policy.kill_after),
         "dead_before_the_end_ms": millis(policy.margin),
         "hold_at_least_ms": millis(args.hold_at_least.unwrap_or_default()),
-        "once_per_ms": args.once.once_per.map(|per| millis(per.length)),
+        "once_per_ms": args.once.once_per.map(millis),
         "cron": plan.once.as_ref().and_then(Schedule::cron_line),
         "next_ticks_unix_ms": ticks.map(millis).collect::<Vec<_>>(),
         "overdue_after_ms": args.once.overdue_after.map(millis),

@@ -229,10 +229,14 @@ fn job_that_was_declared_far_in_the_future_is_overdue_until_it_runs() {
 }
 
 #[test]
-fn capital_m_gets_a_warning() {
+fn capital_m_is_refused() {
     let env = TestEnv::new();
-    assert!(env.expect("$L run -q --once-per 5M x -- true", 0, "").contains("means months"));
-    assert_eq!(env.expect("$L run -q --once-per 5months x -- echo ran", 0, ""), "");
+    for line in
+        ["run --once-per 5M x -- echo ran", "hold --stdin --once-per 5M x", "jobs declare --once-per 5M x"]
+    {
+        assert!(env.expect(&format!("$L {line}"), 64, "").contains("or 1month"), "{line}");
+    }
+    assert_eq!(env.expect("$L run -q --once-per 5months x -- echo ran", 0, "ran\n"), "");
 }
 
 #[test]

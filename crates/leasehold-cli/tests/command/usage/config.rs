@@ -411,16 +411,19 @@ fn pipes_and_devices_are_rejected_as_configuration() {
 }
 
 #[test]
-fn run_defaults_apply_to_acquire_but_not_to_renew() {
+fn acquire_gets_the_run_defaults_except_the_ttl_and_renew_gets_none() {
     let env = TestEnv::new();
     let file = "[run]\nttl = '2h'\nlabel = 'of the file'\n";
-    let taken = json_of(&leasehold(&env, file, &[], &["acquire", "x", "--json"]).output().unwrap());
-    assert_eq!(taken[0]["ttl_ms"], 7_200_000);
-    assert_eq!(env.show()["holder"]["label"], "of the file");
+    for variables in [&[][..], &["LEASEHOLD_TTL=1h"]] {
+        let refused = leasehold(&env, file, variables, &["acquire", "x"]).output().unwrap();
+        assert_eq!(refused.status.code(), Some(64), "{refused:?}");
+        assert!(text(&refused.stderr).contains("--ttl 30m") && env.is_free(), "{refused:?}");
+    }
     let taken =
-        json_of(&leasehold(&env, file, &[], &["acquire", "y", "--ttl", "5s", "--json"]).output().unwrap());
+        json_of(&leasehold(&env, file, &[], &["acquire", "x", "--ttl", "10m", "--json"]).output().unwrap());
+    assert_eq!(env.show()["holder"]["label"], "of the file");
     let handle = taken[0]["handle"].as_str().unwrap();
     let renewed = json_of(&leasehold(&env, file, &[], &["renew", handle, "--json"]).output().unwrap());
     let left = renewed[0]["remaining_ms"].as_u64().unwrap();
-    assert!(left <= 5_000, "{renewed:?}");
+    assert!(left <= 600_000, "{renewed:?}");
 }

@@ -79,17 +79,26 @@ fn url_without_its_flag_is_not_printed() {
 }
 
 #[test]
-fn url_as_a_name_warns_unless_it_is_plausible() {
+fn url_as_a_name_is_refused_unless_it_is_plausible() {
     let env = TestEnv::new();
-    let warning = |names: &str| env.expect(&format!("$L run {names} -- echo ran"), 0, "ran\n");
-    assert_has(&warning("redis://localhost job"), "put --store before it");
+    for (line, advice) in [
+        ("run redis://localhost job -- echo ran", "or --and"),
+        ("hold redis://localhost job", "or --and"),
+        ("acquire --ttl 1m job redis://localhost", "or --and"),
+        ("run postgres://app:$P@localhost/shop -- echo ran", "without a password"),
+        ("run --store $LEASEHOLD_STORE redis://:$P@localhost job -- echo ran", "without a password"),
+    ] {
+        let errors = env.expect(&format!("P={SECRET}; $L {line}"), 64, "");
+        assert!(errors.contains("put --store before it") && errors.contains(advice), "{line}: {errors}");
+        assert!(!errors.contains(SECRET) && !env.path("locks.db").exists(), "{line}: {errors}");
+    }
     for names in [
         "redis://localhost",
         "job --and redis://localhost",
         "--store $LEASEHOLD_STORE redis://localhost job",
         "https://localhost/page job",
     ] {
-        assert_eq!(warning(names), "", "{names}");
+        assert_eq!(env.expect(&format!("$L run {names} -- echo ran"), 0, "ran\n"), "", "{names}");
     }
 }
 

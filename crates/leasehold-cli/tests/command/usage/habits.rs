@@ -106,12 +106,13 @@ fn program_among_the_names_is_refused_on_every_path_before_anything_is_locked() 
         ("run --reentrant job sh -- echo ran", "--and sh"),
         ("run -q -c 'echo ran' job sh", "--and sh"),
         ("acquire --ttl 1m job -- true", "`leasehold run`"),
+        ("acquire --ttl 1m job touch deployed", "--and touch"),
         ("hold job -- true", "`leasehold run`"),
     ] {
         let errors = env.expect(&format!("$L {line}"), 64, "");
         assert!(errors.contains(advice) && !env.path("locks.db").exists(), "{line}: {errors}");
     }
-    assert_eq!(env.expect("$L acquire --ttl 1m -- sh >/dev/null", 0, ""), "");
+    assert_eq!(env.expect("$L acquire --ttl 1m --and touch -- sh >/dev/null", 0, ""), "");
 }
 
 #[test]

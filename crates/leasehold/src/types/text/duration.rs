@@ -9,19 +9,11 @@ const EXPECTED: &str = "expected a duration such as 30s, 250ms or 1m30s";
 /// Parses a duration such as `250ms`, `1.5s` or `1h30m`.
 ///
 /// # Errors
-/// As for [`parse_period`]. It also refuses `10M`, which is more likely to mean minutes than months.
+/// The reason, which may quote a part of `text`. `10M` is refused, because it could mean minutes or months.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if text.contains('M') {
-        return Err("M means months; write 10m for ten minutes".into());
+        return Err("M means months; write 10m for ten minutes, or 1month for a month".into());
     }
-    parse_period(text)
-}
-
-/// Parses the length of a job's period, in which `M` stands for months.
-///
-/// # Errors
-/// The reason, which may quote a part of `text`.
-pub fn parse_period(text: &str) -> Result<Duration, String> {
     // humantime can panic if the sum of the terms overflows, so it gets one term at a time.
     let (mut sum, mut rest) = (Duration::ZERO, text);
     loop {
@@ -58,9 +50,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_period_can_have_the_unit_of_months() {
+    fn months_must_be_spelled_out() {
         assert!(parse_duration("1M").is_err());
-        assert_eq!(parse_period("1M"), Ok(Duration::from_secs(2_630_016)));
+        assert_eq!(parse_duration("1month"), Ok(Duration::from_secs(2_630_016)));
     }
 
     #[test]
