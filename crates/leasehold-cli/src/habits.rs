@@ -90,7 +90,7 @@ pub(crate) fn instead_of_flock(argv: &[OsString], error: &clap::Error) -> Option
     match option?.to_string().as_str() {
         "-u" | "--unlock" => Some(
             "there is no --unlock: a lock ends with its `run` or `hold`, and `leasehold release HANDLE` ends \
-             one from `acquire`",
+             one from `acquire`; `leasehold hold --help` shows how to lock only a part of a script",
         ),
         "-F" | "--no-fork" => Some(
             "there is no --no-fork, because Leasehold must keep running to renew the lock: remove it; signals \

@@ -140,10 +140,14 @@ impl Comment {
 fn explain(error: &clap::Error) -> String {
     let unknown = error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ErrorKind::UnknownArgument);
     if let Some(flag) = unknown.map(ToString::to_string) {
-        let cure = if flag == "--time-zone" {
-            "; write CRON_TZ=ZONE above the comment, which sets the time zone of all jobs below it"
-        } else {
-            ""
+        let cure = match flag.as_str() {
+            "--time-zone" => {
+                "; write CRON_TZ=ZONE above the comment, which sets the time zone of all jobs below it"
+            }
+            "--and" => {
+                "; if two jobs must not overlap, write both commands as leasehold run SHARED -c 'COMMAND'"
+            }
+            _ => "",
         };
         return format!("the comment does not accept {}, only {OPTIONS}{cure}", escaped(&flag));
     }

@@ -70,7 +70,8 @@ pub(crate) enum HoldOnAsk {
 const HOLD_HELP: &str = "\
 Prints the name and the fencing token of each lock, separated by a tab. Releases on INT, TERM, HUP or QUIT, \
 or when the parent exits. If the lock is lost, only --detach stops anything: it sends SIGTERM to the calling script, \
-but not to the program that the script is running.
+but not to the program that the script is running. To unlock before the script ends, lock only a subshell, as in the last \
+example, which needs bash.
 
 With --stdin, start the work after the line with the token, and close the input once the work has ended. Any \
 further output, or its end, means that the lock is lost. --cron, --once-per and --record need --stdin: write the work's \
@@ -88,7 +89,8 @@ Examples:
   leasehold hold deploy --label 'freeze for the release'
   leasehold hold catalog --shared
   leasehold hold invoices --stdin --once-per 1day
-  leasehold hold deploy --parent $$ --detach || exit";
+  leasehold hold deploy --parent $$ --detach || exit
+  ( leasehold hold deploy --parent $BASHPID --detach || exit; ./deploy )";
 
 /// With `--detach`, `starter` is the foreground process that waits for the grant.
 pub(crate) async fn run(store: &str, args: &HoldArgs, starter: Option<i32>) -> Result<ExitStatus, Failure> {

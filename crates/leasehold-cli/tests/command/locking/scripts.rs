@@ -81,6 +81,15 @@ fn leave_running_spares_a_service_unless_the_command_was_stopped() {
 }
 
 #[test]
+fn subshell_in_the_help_of_hold_unlocks_before_the_script_ends() {
+    let env = TestEnv::new();
+    let help = env.exits(0, ["hold", "--help"]);
+    let example = text(&help.stdout).lines().find(|line| line.starts_with("  ( leasehold")).unwrap();
+    let work = r"printf '#!/bin/sh\n$L run -n deploy -- true; echo $?\n' >deploy; chmod +x deploy";
+    env.expect(&format!("{work}; {example} | tail -1; $L run deploy -- echo free; exit"), 0, "124\nfree\n");
+}
+
+#[test]
 fn detached_hold_keeps_the_lock_until_the_script_ends() {
     let env = TestEnv::new();
     let hold = "line=$($L hold x --parent $$ --detach 2>&1 3>&1) || exit";

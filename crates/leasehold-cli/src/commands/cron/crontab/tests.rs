@@ -76,6 +76,7 @@ fn each_mistake_names_its_line_and_its_cure() {
         ("# leasehold: 'a\n@daily true", "tab:1: a quote is not closed: add '"),
         ("# leasehold: -w 1h a\n@daily true", "tab:1: the comment does not accept -w, only --max-time"),
         ("# leasehold: --time-zone UTC a\n@daily true", "write CRON_TZ=ZONE"),
+        ("# leasehold: --and repo a\n@daily true", "leasehold run SHARED -c"),
         ("# leasehold: --overdue-after 5M a\n@daily true", "M means months"),
         ("# leasehold: --max-time soon a\n@daily true", "expected a duration such as"),
         ("# leasehold: --ttl 6s --kill-after 1m a\n@daily true", "tab:1: --kill-after 1m does not fit"),
