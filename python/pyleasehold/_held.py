@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from contextvars import ContextVar
 
-from . import _native, _process
+from . import _discarded, _native, _process
 from ._block import Block
 from ._errands import queue_warning
 from ._errors import LeaseholdError, LockLost
@@ -41,9 +41,10 @@ class Held(Block):
     """A held lock, renewed in the background until it is released. Any thread or task can use it.
 
     `with held:` and `async with held:` release it at their end. If you test it for truth and then drop it, as in
-    `if not lock.try_acquire():`, it stays held until the exit or `max_hold`. Any other hold that is garbage-collected,
-    and any with `renew=False`, is renewed one last time, and expires after its TTL. In a forked child it counts as
-    lost, and releasing it does nothing.
+    `if not lock.try_acquire():`, it stays held until the exit or `max_hold`. If the calling line discards it, as a
+    bare `lock.acquire()` does, it is renewed until that function returns, or at module level until the exit. Any
+    other hold that is garbage-collected, and any with `renew=False`, is renewed one last time, and expires after its
+    TTL. In a forked child it counts as lost, and releasing it does nothing.
 
     If the lease runs out, the hold counts as lost before the store can grant the lock again. If the store loses the
     lock, as in a flush of Redis, the next renewal finds out, and another holder may have started by then. See
@@ -253,12 +254,13 @@ class Held(Block):
 class Acquired(Held):
     """A hold that no `with` statement keeps alive."""
 
-    __slots__ = ("_is_renewed", "_was_tested")
+    __slots__ = ("_is_renewed", "_site", "_was_tested")
 
     def __init__(
         self, hold: _native.Hold, names: tuple[str | bytes, ...], keys: list[bytes], store_id: object
     ) -> None:
         self._is_renewed, self._was_tested = True, False
+        self._site: _discarded.Site | None = None
         super().__init__(hold, names, keys, store_id)
 
     def __bool__(self) -> bool:
@@ -275,8 +277,12 @@ class Acquired(Held):
             _process.keep(self._hold)
             message = f"the lock stays held until this process exits, because its hold was dropped; {advice}"
             queue_warning(message, "dropped hold", name)
-        else:
-            import warnings
+            return
+        dropper, until = sys._getframe().f_back, None
+        if self._is_renewed and dropper and _discarded.is_discarding(dropper, self._site):
+            until = _discarded.keep(self._hold, self._store_id, self._keys, dropper)
+        import warnings
 
-            message = f"the lock {name} is no longer renewed, because the result of acquiring it was dropped; {advice}"
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
+        fate = f"is renewed until {until}" if until else "is no longer renewed"
+        message = f"the lock {name} {fate}, because the result of acquiring it was dropped; {advice}"
+        warnings.warn(message, RuntimeWarning, stacklevel=2)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import _thread
 
-from . import _native, _process
+from . import _discarded, _native, _process
 from ._block import Block
 from ._entries import blocked_by_wait, running_task
 from ._errands import INFO, log
@@ -83,6 +83,8 @@ class Scope(Block):
             if _native.has_entries(key, _thread.get_ident()) and not self._options.has_limit:
                 self._check_self_wait(key, is_blocking)
         call = self._acquiring()
+        if _discarded.owners and not self._options.has_limit:
+            _discarded.let_expire(self._store_id, self._keys, self._options, is_blocking)
         if _process.world is not None:
             _process.world._waits(call, self._keys, self._options.has_limit, self._is_job, is_blocking)
         return call

@@ -138,6 +138,11 @@ fn holds() {
 }
 
 #[test]
+fn discarded() {
+    on_redis("discarded");
+}
+
+#[test]
 fn interrupts() {
     on_redis("interrupts");
 }

@@ -133,10 +133,13 @@ def test_exit_stacks_release_their_own_holds(locks, name):
 
 @pytest.mark.filterwarnings("ignore:the lock .* is no longer renewed")
 def test_forgotten_hold_is_neither_released_nor_renewed(locks, name, caplog):
-    locks.mutex(name).try_acquire()
+    def forget(lock):
+        _held = lock.acquire()
+
+    forget(locks.mutex(name))
     eventually(lambda: "garbage-collected" in caplog.text)
     assert locks.mutex(name).try_acquire() is None
-    locks.mutex(f"{name}-short", ttl=0.5).acquire()
+    forget(locks.mutex(f"{name}-short", ttl=0.5))
     locks.mutex(f"{name}-short", wait=TIMEOUT).acquire().release()
 
 
