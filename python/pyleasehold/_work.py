@@ -51,12 +51,25 @@ def check_not_task(function: object) -> None:
         )
 
 
+def _blueprint_views(blueprint: Any) -> Iterable[object]:
+    """Flask keeps them only in the closures that will add the routes to an application."""
+    # A registered blueprint takes no more routes, so a lock cannot be above one.
+    if getattr(blueprint, "_got_registered_once", False):
+        return
+    for add in getattr(blueprint, "deferred_functions", ()):
+        if inspect.isfunction(add) and add.__code__.co_qualname.startswith("Blueprint.add_url_rule."):
+            cells = zip(add.__code__.co_freevars, add.__closure__ or (), strict=True)
+            yield from (cell.cell_contents for name, cell in cells if name == "view_func")
+
+
 def _endpoints(app: Any) -> Iterable[object]:
-    """The functions that an application or router of FastAPI, Starlette or Flask calls."""
+    """The functions that an application, router or blueprint of FastAPI, Starlette or Flask calls."""
     # Only the class is safe to inspect: a module's other values can be proxies, such as Flask's `request`.
     modules = {base.__module__ for base in type(app).__mro__}
     if not modules.isdisjoint(("starlette.applications", "starlette.routing")):
         return [getattr(route, "endpoint", None) for route in getattr(app, "routes", ())]
+    if "flask.blueprints" in modules:
+        return _blueprint_views(app)
     return list(getattr(app, "view_functions", {}).values()) if "flask.app" in modules else ()
 
 

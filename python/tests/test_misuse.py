@@ -6,6 +6,7 @@ import dataclasses
 import enum
 import functools
 import inspect
+import io
 import itertools
 import pickle
 import threading
@@ -108,7 +109,7 @@ def test_lock_above_a_route_is_refused(locks, name, monkeypatch):
     import flask
 
     monkeypatch.setitem(globals(), "request", flask.request)
-    for app in (fastapi.FastAPI(), fastapi.APIRouter(), flask.Flask("shop")):
+    for app in (fastapi.FastAPI(), fastapi.APIRouter(), flask.Flask("shop"), flask.Blueprint("shop", "shop")):
         monkeypatch.setitem(globals(), "app", app)
 
         @app.get("/right")
@@ -129,7 +130,12 @@ def test_lock_above_a_route_in_a_factory_is_refused(locks: pyleasehold.Locks, na
     # A subclass of Flask has such a `self` before it calls `super().__init__`.
     _uninitialized = object.__new__(flask.Flask)
     for lock in (locks.mutex(name), locks.mutex(name).skip_if_busy, locks.once(name, per=60)):
-        for app in (fastapi.FastAPI(), fastapi.APIRouter(), flask.Flask("shop")):
+        for app in (
+            fastapi.FastAPI(),
+            fastapi.APIRouter(),
+            flask.Flask("shop"),
+            flask.Blueprint("shop", "shop"),
+        ):
 
             @app.get("/right")
             @lock
@@ -140,6 +146,34 @@ def test_lock_above_a_route_in_a_factory_is_refused(locks: pyleasehold.Locks, na
                 @lock
                 @app.get("/wrong")
                 def wrong() -> None: ...
+
+
+def test_blueprint_serves_its_locked_views(locks, name):
+    import flask
+
+    lock, app, orders = locks.mutex(name), flask.Flask("shop"), flask.Blueprint("orders", "shop")
+    orders.record(functools.partial(print, file=io.StringIO()))
+    orders.record_once(lambda state: None)
+
+    @orders.get("/below")
+    @lock
+    def below():
+        return current().status
+
+    def added():
+        return current().status
+
+    orders.add_url_rule("/added", view_func=lock(added))
+    orders.add_url_rule("/added-again", "again", lock(added))
+
+    @orders.get("/later")
+    def later():
+        return current().status
+
+    app.register_blueprint(orders)
+    app.view_functions["orders.later"] = lock(app.view_functions.pop("orders.later"))
+    for path in ("/below", "/added", "/added-again", "/later"):
+        assert app.test_client().get(path).text == "held"
 
 
 def test_advice_mentions_transactions_and_abandoned_generators(locks: pyleasehold.Locks, name: str) -> None:
