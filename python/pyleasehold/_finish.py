@@ -7,7 +7,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
-from types import FrameType
+from types import CoroutineType, FrameType
 from typing import Any, TypeVar
 
 from . import _cancellations, _entries, _loop, _native
@@ -37,6 +37,16 @@ async def finish(held: Held, work: Awaitable[_T]) -> _T:
         return result
     finally:
         call.close()
+
+
+def _session_scope(work: object) -> object:
+    """If `work` is a method of SQLAlchemy's `async_scoped_session`, the key of the session that it would use here."""
+    scoping = loaded("sqlalchemy.ext.asyncio.scoping")
+    if not scoping or not isinstance(work, CoroutineType) or not (frame := work.cr_frame):
+        return None
+    # By the module, because a subclass's own method may do all its work in the new task's session.
+    session = frame.f_locals.get("self") if frame.f_globals is vars(scoping) else None
+    return None if session is None else session.registry.scopefunc()
 
 
 def _follows_cancellation(error: BaseException | None) -> bool:
@@ -84,17 +94,23 @@ class _Call:
     def start(self) -> None:
         self._held.check()
         self._caller = asyncio.current_task()
+        scope = _session_scope(self._work)
         if self._is_in_block:
             # Now, because under `gather` the enclosing block can end before the work's first step.
             self._share.join(self._hold)
-        self._task = asyncio.create_task(self._run(_entries.running_task(), list(_entries.stack())))
+        self._task = asyncio.create_task(self._run(_entries.running_task(), list(_entries.stack()), scope))
         _loop.finishing[self._caller] = self._announce_loss
 
-    async def _run(self, caller: object, frames: list[FrameType]) -> _Outcome:
+    async def _run(self, caller: object, frames: list[FrameType], scope: object) -> _Outcome:
         """Returns even a `SystemExit`, which a task would raise out of its loop, past the caller's blocks."""
         task = asyncio.current_task()
         assert task
         try:
+            if _session_scope(self._work) != scope:
+                raise TypeError(
+                    "finish_async() runs its work in another task, where this async_scoped_session would use a new "
+                    "session; get yours first, as in `finish_async(Session().commit())`"
+                )
             # Otherwise a nested lock would wait for the caller, and no timeout could end that.
             _entries.callers[task] = caller, frames
             with self._held if self._is_in_block else nullcontext():

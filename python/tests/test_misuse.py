@@ -13,6 +13,7 @@ import threading
 from collections import namedtuple
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from unittest.mock import Mock
 
 import pyleasehold
@@ -174,6 +175,56 @@ def test_blueprint_serves_its_locked_views(locks, name):
     app.view_functions["orders.later"] = lock(app.view_functions.pop("orders.later"))
     for path in ("/below", "/added", "/added-again", "/later"):
         assert app.test_client().get(path).text == "held"
+
+
+def payments_after(work, scope, lock, folder):
+    """Inserts a row with a scoped session, awaits `work(held, Session)`, and counts the committed rows."""
+    from sqlalchemy import text
+    from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
+
+    class Scoped(async_scoped_session):
+        async def count(self):
+            try:
+                return await self.scalar(text("SELECT count(*) FROM payments"))
+            finally:
+                await self.remove()
+
+    async def main():
+        engine = create_async_engine(f"sqlite+aiosqlite:///{folder}/shop.db")
+        session = Scoped(async_sessionmaker(engine), scope)
+        try:
+            await session.execute(text("CREATE TABLE payments (id)"))
+            await session.commit()
+            async with lock as held:
+                await session.execute(text("INSERT INTO payments VALUES (1)"))
+                await work(held, session)
+                await session.remove()
+                return await held.finish_async(session.count())
+        finally:
+            await session.remove()
+            await engine.dispose()
+
+    return asyncio.run(main())
+
+
+@pytest.mark.parametrize("scope", [asyncio.current_task, lambda: id(asyncio.current_task())])
+def test_finish_refuses_a_session_that_is_scoped_by_task(locks, name, tmp_path, scope):
+    async def commit(held, session):
+        for method in (session.commit, session.flush, session.rollback):
+            with pytest.raises(TypeError, match=r"finish_async\(Session\(\)\.commit\(\)\)"):
+                await held.finish_async(method())
+        await held.finish_async(session().commit())
+
+    assert payments_after(commit, scope, locks.mutex(name), tmp_path) == 1
+    assert not locks.mutex(name).holders()
+
+
+@pytest.mark.parametrize("scope", [ContextVar("request", default=1).get, threading.get_ident])
+def test_finish_commits_a_session_whose_scope_reaches_the_work(locks, name, tmp_path, scope):
+    def commit(held, session):
+        return held.finish_async(session.commit())
+
+    assert payments_after(commit, scope, locks.mutex(name), tmp_path) == 1
 
 
 def test_advice_mentions_transactions_and_abandoned_generators(locks: pyleasehold.Locks, name: str) -> None:
