@@ -84,7 +84,7 @@ fn huge_duration_works_or_is_a_usage_error() {
         (64, "$L run --ttl HUGE y -- true"),
         (64, "$L run --kill-after HUGE y -- true"),
         (64, "$L run --once-per HUGE y -- true"),
-        (64, "$L renew --ttl HUGE $($L acquire z | cut -f3)"),
+        (64, "$L renew --ttl HUGE $($L acquire --ttl 1m z | cut -f3)"),
         (0, "$L run --max-time HUGE y -- true"),
         (0, "$L run --explain -w HUGE --max-time HUGE --hold-at-least HUGE y -- true"),
         (0, "$L wait -w HUGE --free y"),
