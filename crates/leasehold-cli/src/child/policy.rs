@@ -42,6 +42,9 @@ pub(crate) struct StopPolicy {
     /// Whether descendants that were forwarded a SIGTERM may take as long as they need to exit, as the command may.
     #[serde(default)]
     pub(crate) waits_for_shutdown: bool,
+    /// Whether the command is a scheduled job, for which work that a signal has cut short must not pass for finished.
+    #[serde(default)]
+    pub(crate) is_scheduled: bool,
 }
 
 impl StopPolicy {
@@ -81,6 +84,7 @@ impl StopPolicy {
             linger_for_work: Self::LINGER_FOR_WORK,
             waits_for_children: false,
             waits_for_shutdown,
+            is_scheduled: false,
         })
     }
 }

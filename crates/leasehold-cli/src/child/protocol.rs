@@ -22,9 +22,6 @@ pub(crate) struct GuardianConfig {
     pub(crate) group: Option<i32>,
     /// Whether processes may outlive a command that exits normally.
     pub(crate) leaves_running: bool,
-    /// Whether the run's result depends on [`Report::signal_before_success`].
-    #[serde(default)]
-    pub(crate) is_scheduled: bool,
     #[serde(default)]
     pub(crate) signal_to: SignalTarget,
 }

@@ -34,7 +34,7 @@ enum Phase {
     Lingering {
         until: Instant,
     },
-    /// That time is over, but stopping the descendants would fail the run, so they have a little longer.
+    /// The command has exited, and stopping its descendants would fail the run, so they have a little longer.
     Finishing,
     /// The command has exited, and descendants that were forwarded a SIGTERM stand in for it, together with their
     /// children. Any others are signalled and killed at these times, each of which is `None` once that is done.
@@ -61,8 +61,8 @@ pub(crate) struct StopSchedule {
     /// The last termination signal that reached the running command.
     signalled_with: Option<i32>,
     remind_at: Instant,
-    /// When [`Phase::Finishing`] ends.
-    finish_by: Instant,
+    /// When the command exited.
+    ended_at: Instant,
 }
 
 impl StopSchedule {
@@ -77,7 +77,7 @@ impl StopSchedule {
             wait_ended_by: None,
             signalled_with: None,
             remind_at: Instant::FAR,
-            finish_by: Instant::FAR,
+            ended_at: Instant::FAR,
         }
     }
 
@@ -136,12 +136,21 @@ impl StopSchedule {
     /// Call it before [`due`](Self::due), with the same time.
     #[cfg_attr(windows, allow(dead_code, reason = "leftovers never fail a run"))]
     pub(crate) fn follow_work(&mut self, any_remain: impl Fn() -> bool, now: Instant) {
-        let may_wait = || now < self.finish_by && any_remain();
+        let may_wait = || now < self.finish_by() && any_remain();
         self.phase = match self.phase {
-            Phase::Lingering { until } if now >= until && may_wait() => Phase::Finishing,
-            Phase::Finishing if !may_wait() => Phase::Lingering { until: now },
+            // Any other command may have exited because of a signal that has yet to be forwarded.
+            Phase::Lingering { until } if (now >= until || self.policy.is_scheduled) && may_wait() => {
+                Phase::Finishing
+            }
+            Phase::Finishing if !may_wait() => {
+                Phase::Lingering { until: self.ended_at.plus(self.policy.linger) }
+            }
             other => other,
         };
+    }
+
+    fn finish_by(&self) -> Instant {
+        self.ended_at.plus(self.policy.linger_for_work)
     }
 
     /// The status to report. The command's success does not count if the wait for its descendants was cut short.
@@ -244,7 +253,7 @@ impl StopSchedule {
             other => other,
         };
         self.remind_at = now.plus(REMINDER_DELAY);
-        self.finish_by = now.plus(self.policy.linger_for_work);
+        self.ended_at = now;
     }
 
     /// When to report the descendants that are still awaited.
@@ -295,7 +304,7 @@ impl StopSchedule {
         match self.phase {
             Phase::Running | Phase::AwaitingChildren => self.stop_time(),
             Phase::Lingering { until } => until.min(self.stop_time()),
-            Phase::Finishing => now.plus(WORK_CHECK_INTERVAL).min(self.finish_by).min(self.stop_time()),
+            Phase::Finishing => now.plus(WORK_CHECK_INTERVAL).min(self.finish_by()).min(self.stop_time()),
             Phase::ShuttingDown { clean_up_at, kill_at } => {
                 clean_up_at.or(kill_at).unwrap_or(Instant::FAR).min(self.stop_time())
             }
@@ -345,6 +354,7 @@ mod tests {
             linger_for_work: Duration::from_secs(5),
             waits_for_children: false,
             waits_for_shutdown: true,
+            is_scheduled: false,
         };
         StopSchedule::new(policy, at(130))
     }

@@ -104,7 +104,7 @@ impl Guardian {
         let mut user_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
         user_mask.remove(nix::sys::signal::SIGTTOU);
         let must_see_signals =
-            config.leaves_running || config.policy.waits_for_children || config.is_scheduled;
+            config.leaves_running || config.policy.waits_for_children || config.policy.is_scheduled;
         if let Some(group) = config.group.filter(|_| must_see_signals) {
             // The command may exit on ^C before the front forwards it. In the same group, the signal is
             // already pending here by then.
@@ -344,6 +344,7 @@ impl Guardian {
         // The command may have ended in time without having been reaped yet.
         if is_fatal {
             self.reap();
+            self.follow_work(clock::now());
         }
         // The run ends within seconds anyway. Work that died of this signal would pass for finished.
         if is_fatal && self.schedule.is_finishing() {

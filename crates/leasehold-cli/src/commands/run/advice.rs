@@ -89,7 +89,10 @@ pub(super) fn for_doubt(plan: &RunPlan, doubt: Doubt) -> String {
         Doubt::Leftovers => format!("the command exited 0; {advice}"),
         Doubt::Signal(number) => {
             let signal = signal_name(number.into());
-            format!("the command exited 0 after signal {signal}, so the run has failed; {advice}")
+            format!(
+                "the command exited 0 after signal {signal}, so the run has failed; {advice}. An interrupted command \
+                 that exits with a nonzero code can be retried"
+            )
         }
     }
 }

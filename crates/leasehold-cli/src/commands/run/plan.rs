@@ -67,6 +67,7 @@ impl RunPlan {
         let once = args.once.apply(&mut lock)?;
         let mut policy = StopPolicy::fit(args.on_lost, args.kill_after, lock.ttl)?;
         policy.waits_for_children = args.wait_for_children;
+        policy.is_scheduled = once.is_some();
         if args.kill_leftovers {
             policy.linger_for_work = Duration::ZERO;
         }

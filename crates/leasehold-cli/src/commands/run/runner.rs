@@ -204,8 +204,7 @@ impl<'a> Run<'a> {
         let changed = guard.changed();
         let leaves_running = self.plan.args.leave_running;
         let (deadline, signal_to) = (guard.valid_until(), self.plan.args.signal_to);
-        let is_scheduled = self.plan.once.is_some();
-        let config = GuardianConfig { policy, deadline, group, leaves_running, is_scheduled, signal_to };
+        let config = GuardianConfig { policy, deadline, group, leaves_running, signal_to };
         if guard.remaining() <= policy.kill_after + policy.margin {
             let left = text::duration(guard.remaining());
             let why = format!(

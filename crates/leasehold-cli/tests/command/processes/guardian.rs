@@ -174,9 +174,18 @@ fn interrupt_before_the_start_reaches_the_command() {
 }
 
 /// A guardian whose command has exited 0, and left work that finishes at SIGUSR1. Also returns the work's process group.
-fn awaiting_work(env: &TestEnv) -> (Guardian, Pid) {
+/// A scheduled job's work is awaited from the start, and other work once the usual wait is over.
+fn awaiting_work(env: &TestEnv, is_scheduled: bool) -> (Guardian, Pid) {
     let (none, long) = (Duration::ZERO, Duration::from_secs(120));
-    let policy = json!({ "on_lost": "Kill", "kill_after": none, "margin": none, "linger": none, "linger_for_work": long });
+    let linger = if is_scheduled { long } else { none };
+    let policy = json!({
+        "on_lost": "Kill",
+        "kill_after": none,
+        "margin": none,
+        "linger": linger,
+        "linger_for_work": long,
+        "is_scheduled": is_scheduled,
+    });
     let script = "(trap ': >finished; exit' USR1; trap 'echo >resized' WINCH; echo >ready
         while sleep 0.05; do :; done) 2>/dev/null &";
     let guardian = Guardian::with_policy(env, &policy, NEVER, &["sh", "-c", script]);
@@ -198,34 +207,40 @@ fn has_stopped_work(guardian: &Guardian) -> bool {
 #[test]
 fn termination_signal_is_not_forwarded_to_awaited_work() {
     let _serial = serialize();
-    let env = TestEnv::new();
-    let (guardian, _) = awaiting_work(&env);
-    for signal in [Signal::TERM, Signal::USR1] {
-        guardian.send(&json!({ "Signal": { "number": signal.as_raw(), "from_terminal": false } }));
+    for is_scheduled in [false, true] {
+        let env = TestEnv::new();
+        let (guardian, _) = awaiting_work(&env, is_scheduled);
+        for signal in [Signal::TERM, Signal::USR1] {
+            guardian.send(&json!({ "Signal": { "number": signal.as_raw(), "from_terminal": false } }));
+        }
+        assert!(!has_stopped_work(&guardian) && env.path("finished").exists());
     }
-    assert!(!has_stopped_work(&guardian) && env.path("finished").exists());
 }
 
 #[test]
 fn loss_stops_awaited_work() {
     let _serial = serialize();
-    let env = TestEnv::new();
-    let (guardian, _) = awaiting_work(&env);
-    guardian.send(&json!("Stop"));
-    assert!(has_stopped_work(&guardian));
+    for is_scheduled in [false, true] {
+        let env = TestEnv::new();
+        let (guardian, _) = awaiting_work(&env, is_scheduled);
+        guardian.send(&json!("Stop"));
+        assert!(has_stopped_work(&guardian));
+    }
 }
 
 /// As under systemd's default `KillMode`.
 #[test]
 fn awaited_work_that_is_signalled_directly_does_not_pass_for_finished() {
     let _serial = serialize();
-    let env = TestEnv::new();
-    let (guardian, work) = awaiting_work(&env);
-    let pid = guardian.stop();
-    common::send(pid, Signal::TERM);
-    kill_process_group(work, Signal::TERM).unwrap();
-    common::send(pid, Signal::CONT);
-    assert!(has_stopped_work(&guardian));
+    for is_scheduled in [false, true] {
+        let env = TestEnv::new();
+        let (guardian, work) = awaiting_work(&env, is_scheduled);
+        let pid = guardian.stop();
+        common::send(pid, Signal::TERM);
+        kill_process_group(work, Signal::TERM).unwrap();
+        common::send(pid, Signal::CONT);
+        assert!(has_stopped_work(&guardian));
+    }
 }
 
 /// Runs the helper that execs the command, with this guardian and deadline. Returns its exit code, its message to
