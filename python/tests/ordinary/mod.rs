@@ -76,3 +76,27 @@ fn rust() {
 fn cron() {
     day("cron", "", &[]);
 }
+
+#[test]
+#[ignore = "takes minutes: scripts/test ordinary"]
+fn scripts() {
+    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap());
+    for (program, package) in [
+        ("git", "git"),
+        ("gpg", "gpg"),
+        ("gpg-agent", "gpg-agent"),
+        ("mvn", "maven"),
+        ("npm", "npm"),
+        ("ssh", "openssh-client"),
+        ("sshd", "openssh-server"),
+        ("start-stop-daemon", "dpkg"),
+        ("tmux", "tmux"),
+    ] {
+        let is_installed = std::env::split_paths(&path).any(|folder| folder.join(program).exists());
+        assert!(is_installed, "{program} is not installed: apt-get install -y {package}");
+    }
+    let postgres = PostgresServer::start();
+    // An older `pg_dump` would refuse this server.
+    let pg_dump = postgres.programs().join("pg_dump").display().to_string();
+    day("scripts", "", &[("POSTGRES", postgres.url()), ("PG_DUMP", pg_dump)]);
+}
