@@ -151,3 +151,56 @@ fn server_is_verified_as_psql_verifies_it() {
         assert!(errors.contains(part) && errors.is_empty() == part.is_empty(), "{variables}: {errors}");
     }
 }
+
+/// Makes lists of the server's CA that are valid in different years. Only `revoking` revokes the server.
+const DATED_LISTS: &str = r#"
+    printf '[ca]\ndefault_ca=d\n[d]\ndatabase=index\ndefault_md=sha256\ncrlnumber=number\n' >ca.cnf
+    : >index; echo 01 >number
+    ca() { openssl ca -config ca.cnf -cert "$CA" -keyfile "${CA%crt}key" "$@"; }
+    list() { ca -gencrl -out "$1" -crl_lastupdate "$2"0101000000Z -crl_nextupdate "$3"0101000000Z; }
+    list older 2001 2090 && list newer 2003 2090 && list expired 2004 2005 && list future 2080 2090 &&
+    ca -revoke "${CA%ca.crt}server.crt" && list revoking 2002 2090"#;
+
+#[test]
+#[ignore = "needs postgres"]
+fn newest_valid_revocation_list_counts_as_in_psql() {
+    let server = PostgresServer::builder().tls().start();
+    let (env, ca) = (TestEnv::new(), server.ca_certificate());
+    let url = format!("{}?sslmode=verify-ca&sslrootcert={}", server.url(), ca.display());
+    env.expect(&format!("CA='{}'; {DATED_LISTS}", ca.display()), 0, "");
+    for (other, psql, code) in [("older", 2, 125), ("newer", 0, 0), ("expired", 2, 125), ("future", 2, 125)] {
+        for [first, second] in [[other, "revoking"], ["revoking", other]] {
+            let arrange = format!(
+                "cat {first} {second} >both; mkdir -p hashed; hash=$(openssl crl -hash -noout -in {first})
+                 cp {first} hashed/$hash.r0 && cp {second} hashed/$hash.r1"
+            );
+            env.expect(&arrange, 0, "");
+            for lists in ["sslcrl=both", "sslcrldir=hashed"] {
+                env.expect(&format!("psql -X -c '' '{url}&{lists}'"), psql, "");
+                let errors = env.expect(&format!("$L --store '{url}&{lists}' run x -- true"), code, "");
+                assert_eq!(errors.contains("is revoked"), code != 0, "{first}, {second}, {lists}: {errors}");
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs postgres"]
+fn server_certificate_that_is_marked_as_a_ca_is_explained() {
+    let mut server = PostgresServer::builder().tls().start();
+    let env = TestEnv::with_store(format!("{}?sslmode=require", server.url()));
+    let ca = server.ca_certificate();
+    let reissue = r#"
+        openssl req -x509 -key "${CA%ca.crt}server.key" -subj /CN=localhost -CA "$CA" -CAkey "${CA%crt}key" \
+            -addext basicConstraints=CA:TRUE -out marked.crt &&
+        cat marked.crt >"${CA%ca.crt}server.crt" && mkdir .postgresql && cp "$CA" .postgresql/root.crt"#;
+    env.expect(&format!("CA='{}'; {reissue}", ca.display()), 0, "");
+    server.restart();
+
+    let run = "HOME=$PWD $L run x -- true";
+    let errors = env.expect(run, 125, "");
+    assert!(errors.contains("CA:TRUE") && errors.contains("~/.postgresql/root.crt"), "{errors}");
+    let errors = env.expect(&format!("PGSSLROOTCERT='{}' {run}", ca.display()), 125, "");
+    assert!(errors.contains("CA:TRUE") && !errors.contains("root.crt"), "{errors}");
+    env.expect(&format!("cat marked.crt >>.postgresql/root.crt; {run}"), 0, "");
+}

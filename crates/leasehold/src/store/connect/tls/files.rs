@@ -1,5 +1,6 @@
 //! The certificates and keys in the files of a URL. Each handshake reads them again.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,6 +13,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, SignatureScheme};
 
 use super::options::Options;
+use super::revocation;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::connect::small_file;
@@ -121,7 +123,8 @@ fn revocation_lists(options: &Options) -> Result<Vec<CertificateRevocationListDe
             number.is_some_and(|number| number.parse::<u32>().is_ok())
         };
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-        paths.extend(entries.map(|entry| entry.path()).filter(is_list));
+        // Of two lists from the same second, the first counts, so their order must not be arbitrary.
+        paths.extend(entries.map(|entry| entry.path()).filter(is_list).collect::<BTreeSet<_>>());
         if paths.is_empty() {
             let what = format!("sslcrldir {} holds no revocation list", small_file::shown(directory));
             return Err(Error::unusable_file(what).advise("run `openssl rehash` on it"));
@@ -131,6 +134,7 @@ fn revocation_lists(options: &Options) -> Result<Vec<CertificateRevocationListDe
     for path in paths {
         lists.extend(pem_objects(&path, "sslcrl", "revocation list")?);
     }
+    revocation::sort_by_preference(&mut lists, clock::wall());
     Ok(lists)
 }
 

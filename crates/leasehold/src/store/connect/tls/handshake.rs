@@ -27,12 +27,17 @@ use crate::clock::net::TcpStream;
 use crate::types::{Error, ErrorKind, Result};
 
 const NAME_THE_CA: &str = "specify it with ?ca=FILE";
+const ADD_THE_CA_TO_ROOT: &str = "as with psql, ~/.postgresql/root.crt must have the server's CA: add it there, or add \
+                                  sslrootcert=FILE or sslrootcert=system to the URL";
+const REISSUE_OR_NAME_IT: &str = "reissue it with CA:FALSE, or specify that certificate itself with ?ca=FILE";
+const REISSUE_OR_ADD_IT_TO_ROOT: &str = "it is checked because ~/.postgresql/root.crt exists: reissue it with CA:FALSE, \
+                                         or add that certificate itself to the file";
 
 /// A TLS client for the servers of one URL.
 #[derive(Clone)]
 pub(crate) struct Client {
     connector: TlsConnector,
-    ca_advice: Option<&'static str>,
+    is_default_root: bool,
 }
 
 #[cfg_attr(
@@ -45,7 +50,8 @@ impl Client {
     /// # Errors
     /// `Invalid` if a file is unreadable or malformed.
     pub(crate) fn new(options: &Options, protocols: &[&[u8]]) -> Result<Self> {
-        Ok(Self { connector: Arc::new(config(options, protocols)?).into(), ca_advice: options.ca_advice })
+        let connector = Arc::new(config(options, protocols)?).into();
+        Ok(Self { connector, is_default_root: options.is_default_root })
     }
 
     /// Performs the handshake with `host`.
@@ -55,10 +61,10 @@ impl Client {
     pub(crate) async fn connect(&self, host: &str, stream: TcpStream) -> Result<TlsStream<TcpStream>> {
         let host = ServerName::try_from(host.to_owned())
             .map_err(|error| Error::invalid("the host is not a valid TLS server name").caused_by(error))?;
-        self.connector.connect(host, stream).await.map_err(|error| match (failed(&error), self.ca_advice) {
-            (Some(failure), Some(advice)) if failure.advice() == Some(NAME_THE_CA) => failure.advise(advice),
-            (Some(failure), _) => failure,
-            (None, _) => {
+        self.connector.connect(host, stream).await.map_err(|error| match failed(&error) {
+            Some(failure) if self.is_default_root => name_default_root(failure),
+            Some(failure) => failure,
+            None => {
                 Error::new(ErrorKind::Unavailable, "the server ended the connection during the TLS handshake")
                     .caused_by(error)
                     .doubt_url("does it speak TLS on this port?")
@@ -338,6 +344,15 @@ pub(crate) fn failed(error: &(dyn StdError + 'static)) -> Option<Error> {
     None
 }
 
+/// Replaces advice about `ca` with that for a client which trusts `~/.postgresql/root.crt`.
+fn name_default_root(failure: Error) -> Error {
+    match failure.advice() {
+        Some(NAME_THE_CA) => failure.advise(ADD_THE_CA_TO_ROOT),
+        Some(REISSUE_OR_NAME_IT) => failure.advise(REISSUE_OR_ADD_IT_TO_ROOT),
+        _ => failure,
+    }
+}
+
 fn explain(error: &rustls::Error) -> Error {
     use CertificateError::{Other, UnknownIssuer};
     let unavailable = |what: &'static str| Error::new(ErrorKind::Unavailable, what);
@@ -351,12 +366,16 @@ fn explain(error: &rustls::Error) -> Error {
             return unavailable("the server's certificate is not the one that the URL allows")
                 .caused_by(reason.clone());
         }
-        // rustls passes this error of its verifier on without a variant, or a type that we could name.
+        // rustls passes these two errors of its verifier on without a variant, or a type that we could name.
         rustls::Error::InvalidCertificate(Other(reason))
             if reason.to_string() == "UnsupportedCertVersion" =>
         {
             return unavailable("the server's certificate has X.509 version 1, which is not supported")
                 .advise("reissue it as version 3, for example by giving it a subjectAltName");
+        }
+        rustls::Error::InvalidCertificate(Other(reason)) if reason.to_string() == "CaUsedAsEndEntity" => {
+            return unavailable("the server's certificate is marked as that of a CA (CA:TRUE)")
+                .advise(REISSUE_OR_NAME_IT);
         }
         _ if is_for_another_host(error) => unavailable("the server's certificate is for another host")
             .advise("use a name from the certificate, or pin it with ?ca=FILE or ?fingerprint=SHA256"),

@@ -9,6 +9,8 @@ mod client;
 #[cfg(feature = "tls")]
 mod files;
 mod options;
+#[cfg(feature = "tls")]
+mod revocation;
 #[cfg(all(feature = "tls", feature = "postgres-plain"))]
 mod signature;
 

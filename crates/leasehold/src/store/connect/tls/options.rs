@@ -14,8 +14,8 @@ pub(super) type Fingerprint = [u8; 32];
 pub(crate) struct Options {
     /// CA certificates, or the servers' own certificates.
     pub(crate) ca: Option<PathBuf>,
-    /// What to advise for a server that `ca` has not certified, if the URL does not name that file itself.
-    pub(crate) ca_advice: Option<&'static str>,
+    /// Whether `ca` is `~/.postgresql/root.crt`. The URL does not name that file, so errors must.
+    pub(crate) is_default_root: bool,
     /// A file of revocation lists. With any list, each certificate of the server's chain must be covered by one.
     pub(crate) crl: Option<PathBuf>,
     /// A directory of more such files, named as by `openssl rehash`.

@@ -12,9 +12,6 @@ use crate::types::{ErrorKind, Result};
 
 const MODES: [&str; 7] = ["disable", "allow", "prefer", "require", "no-verify", "verify-ca", "verify-full"];
 
-const DEFAULT_ROOT_ADVICE: &str = "as with psql, ~/.postgresql/root.crt must have the server's CA: add it there, or add \
-                                   sslrootcert=FILE or sslrootcert=system to the URL";
-
 /// Whether TCP connections use TLS. Unix sockets never do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encryption {
@@ -57,7 +54,7 @@ impl Ssl {
         };
         if default_root.is_some() {
             options.ca = default_root;
-            options.ca_advice = Some(DEFAULT_ROOT_ADVICE);
+            options.is_default_root = true;
         }
         let checks_revocation = options.verify != Verify::Nothing
             && options.fingerprints.is_empty()
