@@ -9,7 +9,7 @@ use leasehold::admin::Broken;
 use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Name};
-use leasehold::{FencingToken, Guard, Loss, Mode, Status};
+use leasehold::{ErrorKind, FencingToken, Guard, Loss, Mode, Status};
 use leasehold_sim::backend::{Backend, Layout, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network;
@@ -468,12 +468,22 @@ fn reclaim_is_refused_if_a_later_holder_has_finished() {
 }
 
 #[test]
-fn user_without_info_gets_locks_and_no_protection() {
+fn new_client_without_info_is_refused() {
     scripted_by(Plan { has_new_servers: true, ..Plan::faultless() }, async {
         let redis = Redis::start();
         redis.0.forbid_info();
         let process = Process::start(add(redis.clone())).await;
         assert!(!process.store.guarantees().default_grace);
+        let refused = process.run(async |process| process.store.acquire(&claim()).await.unwrap_err()).await;
+        assert!(refused.kind() == ErrorKind::Rejected && refused.to_string().contains("+info"), "{refused}");
+    });
+}
+
+#[test]
+fn active_client_that_reconnects_without_info_keeps_getting_locks() {
+    on_redis(async |redis, process| {
+        redis.0.forbid_info();
+        restart_empty(&redis).await;
         assert_eq!(grace_left(&process).await, Duration::ZERO);
     });
 }

@@ -148,8 +148,11 @@ fn client_that_is_isolated_alone_keeps_a_lock_that_it_has_just_got() {
 fn user_without_info_needs_no_sentinel_to_go_on() {
     on_client(async {
         let site = Sentinel::start();
+        let locks = Locks::over(open(&url(&site, "")).await.unwrap()).unwrap();
+        // A client that connects without the permission is refused.
         site.shard.master().forbid_info();
-        let (locks, guard) = holding(&url(&site, "")).await;
+        let guard = locks.mutex("a").lock().await.unwrap();
+        sleep(secs(2)).await;
         site.sentinels.iter().for_each(|it| take_down(it.machine, FOREVER));
         sleep(secs(60)).await;
         assert!(guard.status() == Status::Held && locks.mutex("b").try_lock().await.unwrap().is_some());

@@ -142,8 +142,8 @@ fn grace_and_reconnections_are_no_outage_and_info_is_not_needed() {
         return;
     }
     let server = RedisServer::start();
-    let locks =
-        blocking::connect(&url_for_user(&server, &["~*", "&*", "+@all", "-info", "-config"])).unwrap();
+    let url = url_for_user(&server, &["~*", "&*", "+@all", "-info", "-config"]) + "?grace=off";
+    let locks = blocking::connect(&url).unwrap();
     for _ in 0..5 {
         server.cli(&["CLIENT", "KILL", "USER", "app"]);
         locks.mutex("a").lock().unwrap().unlock().unwrap();

@@ -10,7 +10,7 @@ fn host_name_costs_one_command_to_connect_and_needs_no_permission() {
     let server = RedisServer::builder().user("app on >secret ~* &* +@all -info").start();
     let commands = |host: &str| {
         let proxy = Proxy::start(server.port());
-        let locks = connect(&format!("redis://{host}:{}?timeout=60s", proxy.port()));
+        let locks = connect(&format!("redis://{host}:{}?timeout=60s&grace=off", proxy.port()));
         let to_connect = proxy.commands().len();
         proxy.forget();
         unlock(lock(&locks.mutex("a").renew(false)));

@@ -71,7 +71,7 @@ fn name_is_kept_for_80_minutes() {
 #[test]
 fn name_is_kept_for_25_hours_if_the_user_may_not_use_the_clock_key() {
     let server = RedisServer::builder().user("app on >secret ~lock:* ~leasehold:{* &* +@all").start();
-    let url = format!("redis://app:secret@127.0.0.1:{}?prefix=lock:", server.port());
+    let url = format!("redis://app:secret@127.0.0.1:{}?prefix=lock:&grace=off", server.port());
     for name in use_new_names(&url) {
         assert_kept(&server, &format!("lock:{name}"), 25 * 60);
     }
@@ -274,7 +274,7 @@ fn keep_tokens_does_not_apply_to_a_name_with_a_queue() {
 #[test]
 fn keep_tokens_has_no_effect_if_the_user_may_not_use_the_clock_key() {
     let server = RedisServer::builder().user("app on >secret ~lock:* ~leasehold:{* &* +@all").start();
-    let url = format!("redis://app:secret@127.0.0.1:{}?prefix=lock:&keep_tokens=1m", server.port());
+    let url = format!("redis://app:secret@127.0.0.1:{}?prefix=lock:&keep_tokens=1m&grace=off", server.port());
     for name in use_new_names(&url) {
         assert_kept(&server, &format!("lock:{name}"), 25 * 60);
     }

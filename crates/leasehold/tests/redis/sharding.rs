@@ -141,8 +141,8 @@ fn plain_server_keeps_its_batches_with_or_without_info() {
     let with = |rule| RedisServer::builder().user(&format!("app on >secret ~* &* +@all {rule}"));
     for (server, login, prefix) in [
         (with("+info").start(), "app:secret@", "lock:"),
-        (with("-info -hello").start(), "app:secret@", "lock:"),
-        (with("-info").program("valkey-9").start(), "app:secret@", "lock:"),
+        (with("-info -hello").start(), "app:secret@", "lock:&grace=off"),
+        (with("-info").program("valkey-9").start(), "app:secret@", "lock:&grace=off"),
         (RedisServer::enforcing_slots(), "", "%7Blocks%7D"),
     ] {
         let proxy = Proxy::start(server.port());

@@ -59,12 +59,18 @@ fn scale_down_stops_locks_until_the_advice_is_followed() {
 
 #[test]
 fn user_without_the_permissions_locks_as_if_unchecked_and_stops_asking() {
-    let locks_user = ["--user", "locks", "on", ">pw", "~*", "&*", "+@all", "-info"];
+    let locks_user = ["--user", "locks", "on", ">pw", "~*", "&*", "+@all"];
     let layout = Layout::default().down_after_ms(5_000).args(locks_user);
     let mut deployment = layout.sentinel_user("watch on >pw allchannels +@all -sentinel|sentinels").start();
     let url = deployment.url().replace("://", "://locks:pw@") + "?sentinel_user=watch&sentinel_password=pw";
     assert!(warning(&url, "rights on sentinels").is_some());
     let locks = connect(&url);
+    // A client that connects without this permission is refused.
+    assert_eq!(deployment.servers[0].cli(&["ACL", "SETUSER", "locks", "-info"]), "OK");
+    eventually("the client meets a refusal", || {
+        unlock(lock(&locks.mutex("a")));
+        deployment.servers[0].cli(&["ACL", "LOG"]).lines().any(|line| line == "info")
+    });
     unlock(lock(&locks.mutex("a")));
 
     let refusals = |deployment: &Deployment| {

@@ -20,12 +20,6 @@ fn env_of(server: &RedisServer) -> TestEnv {
     TestEnv::with_store(server.url())
 }
 
-fn without_info() -> (RedisServer, TestEnv) {
-    let server = RedisServer::builder().fresh().user("app on >secret ~* &* +@all -@dangerous").start();
-    let env = TestEnv::with_store(server.url().replace("//", "//app:secret@"));
-    (server, env)
-}
-
 #[track_caller]
 fn assert_one_line(errors: &str, parts: &[&str]) {
     assert!(errors.lines().count() == 1 && parts.iter().all(|part| errors.contains(part)), "{errors}");
@@ -71,17 +65,6 @@ fn quiet_and_grace_off_print_nothing() {
     let server = RedisServer::fresh();
     assert_eq!(TestEnv::with_store(server.url() + "?grace=off").expect(ONCE, 0, "ran\n"), "");
     assert!(!server.has_begun_default_grace());
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn user_without_info_is_warned_once() {
-    let (_server, env) = without_info();
-    assert_one_line(&env.expect(ONCE, 0, "ran\n"), &["warning", "+info", "grace=off"]);
-    assert_eq!(env.expect("$L run -q -n x -- echo ran", 0, "ran\n"), "");
-    let grace = finding(&env, 0, "grace");
-    assert_eq!(grace["severity"], "warning");
-    assert_has(&grace["found"], "+info");
 }
 
 #[test]

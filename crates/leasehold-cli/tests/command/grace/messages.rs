@@ -259,11 +259,15 @@ fn doctor_tries_what_it_advises_and_goes_by_the_configured_ttl() {
         (server.url(), "1m", 0, "add grace=60s"),
         (server.url(), "2h", 0, "no TTL above 60m"),
         (server.url() + "?grace=30s", "1m", 1, "configured TTL is refused"),
-        (server.url().replace("//", "//app:secret@"), "30s", 0, "scripts need the permission +info"),
+        (server.url().replace("//", "//app:secret@"), "30s", 1, "lacks the permission +info"),
     ] {
         let told = TestEnv::with_store(url).expect(&format!("LEASEHOLD_TTL={ttl} $L doctor >&2"), code, "");
         assert_has(&told, expected);
-        assert_eq!(told.contains("add grace="), expected.contains("add grace="), "{told}");
+        assert_eq!(
+            told.replace("add grace=off", "").contains("add grace="),
+            expected.contains("add grace="),
+            "{told}"
+        );
     }
 }
 

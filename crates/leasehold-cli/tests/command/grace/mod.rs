@@ -2,6 +2,7 @@
 
 mod by_default;
 mod messages;
+mod permissions;
 mod procedures;
 mod replacement;
 pub(super) mod rounds;

@@ -201,7 +201,8 @@ fn no_user_reads_the_servers_passwords_or_the_applications_data() {
 fn doctor_lists_the_settings_that_only_an_admin_can_check() {
     let server = server_with(&rule("stores/redis.md"));
     let doctor = |url: &str| {
-        let findings = TestEnv::with_store(format!("{url}?prefix=lock:")).exits(0, ["doctor", "--json"]);
+        let findings =
+            TestEnv::with_store(format!("{url}?prefix=lock:&grace=off")).exits(0, ["doctor", "--json"]);
         let findings = json_lines(&findings.stdout);
         move |check: &str| findings.iter().find(|it| it["check"] == check).cloned().unwrap_or_default()
     };

@@ -382,12 +382,13 @@ fn server_without(commands: &str) -> RedisServer {
 #[ignore = "needs redis"]
 fn redis_servers_that_hide_their_ids_are_named_as_not_compared() {
     let servers = [server_without(""), server_without(""), server_without("-info")];
-    let [one, two, hidden] = servers.each_ref().map(|it| format!("redis://locks:pw@{}", it.address()));
+    let [one, two, hidden] =
+        servers.each_ref().map(|it| format!("redis://locks:pw@{}%3Fgrace=off", it.address()));
     let report = Report::of(format!("quorum:?node={one}&node={two}&node={hidden}"));
     report.finds(0, "comparison", &["note: ", &servers[2].address()]);
 
     let sentinels = [&servers[0], &servers[2]].map(sentinel_of);
-    let url = |ports: &[u16]| url_via(ports).replace("://", "://locks:pw@") + "?timeout=20s";
+    let url = |ports: &[u16]| url_via(ports).replace("://", "://locks:pw@") + "?timeout=20s&grace=off";
     let report = Report::of(url(&sentinels.each_ref().map(RedisServer::port)));
     report.finds(0, "comparison", &[&format!("note: {}: ", servers[2].address()), "run id"]);
     Report::of(url(&[sentinels[1].port()])).passes_without("comparison");
@@ -397,7 +398,8 @@ fn redis_servers_that_hide_their_ids_are_named_as_not_compared() {
 #[ignore = "needs redis, namespaces"]
 fn address_of_a_name_that_hides_its_id_is_named_as_not_compared() {
     let servers = [server_without(""), server_without("-info")];
-    let report = Report::behind_a_name("redis://locks:pw@HOST", &servers.each_ref().map(RedisServer::port));
+    let report =
+        Report::behind_a_name("redis://locks:pw@HOST?grace=off", &servers.each_ref().map(RedisServer::port));
     report.finds(0, "comparison", &["note: 127.0.0.3:", "run id"]);
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::default::{Cause, Obstacle};
 use crate::store::Store;
 use crate::store::lease::DEFAULT_TTL;
-use crate::types::{Check, Finding, Query, Result};
+use crate::types::{Check, Error, Finding, Query, Result};
 
 /// How many locks are searched for holders without the option.
 const SAMPLE: usize = 1_000;
@@ -22,6 +22,9 @@ pub(crate) enum Protection {
     /// Its URL has `grace=off`.
     Off,
     Lacking(Obstacle),
+    /// Its user lacks a permission, so its claims get this error.
+    #[allow(dead_code, reason = "only Redis refuses such a user")]
+    Refused(Error),
     /// The default grace period, of which none is due or running.
     Ready,
     Due(Cause),
@@ -72,6 +75,7 @@ pub(crate) fn without_option(
 ) -> Finding {
     let (check, length) = (Check("grace"), ttl.unwrap_or_default().max(DEFAULT_TTL));
     let found = match protection {
+        Protection::Refused(error) => return check.failure(error, "no locks can be acquired"),
         Protection::Off => "off".to_owned(),
         Protection::Lacking(Obstacle::Permission(why) | Obstacle::Server(why)) => format!("none: {why}"),
         Protection::Ready => "default".to_owned(),

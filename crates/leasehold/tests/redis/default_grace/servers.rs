@@ -1,14 +1,14 @@
 //! Which servers have a period, and which users are protected by it.
 
-use leasehold::Error;
 use leasehold::store::Store as _;
+use leasehold::{Error, ErrorKind};
 use leasehold_chaos::default_grace::RECORD;
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::site::Kind;
 use pollster::block_on;
 
-use super::promote;
+use super::{disconnect_clients, promote};
 use crate::support::faults::{HOUR, connect, in_time, lock_soon, ms, unlock};
 use crate::support::redis::{has_key, master_and_replica};
 use crate::support::redis_server::{claim, store};
@@ -150,17 +150,57 @@ fn guarantees_say_whether_the_client_is_protected() {
     }
 }
 
+/// All keys of a lock, but not the record.
+const SOME_KEYS: &str = "~lock:* ~leasehold:{* ~leasehold:clock ~leasehold:index:* &* +@all";
+
 #[test]
-fn users_who_lack_a_permission_get_their_locks_at_once() {
-    let some_keys = "~lock:* ~leasehold:{* ~leasehold:clock ~leasehold:index:* &* +@all";
-    for rules in ["~* &* +@all -@dangerous", some_keys] {
-        let (_server, url) = with_user(rules);
-        let locks = connect(&url);
-        assert!(!locks.guarantees().default_grace, "{rules}");
-        unlock(in_time("the call returns", locks.mutex("lock:a").try_lock()).unwrap().unwrap());
+fn new_client_is_refused_until_its_user_has_the_advised_permissions() {
+    for (rules, advised) in [
+        ("~* &* +@all -@dangerous", "+info"),
+        (SOME_KEYS, "~leasehold:*"),
+        (format!("{SOME_KEYS} -info").as_str(), "+info ~leasehold:*"),
+    ] {
+        let (server, url) = with_user(rules);
+        let (mutex, command) = (connect(&url).mutex("lock:a"), format!("ACL SETUSER app {advised}"));
+        for _on_the_first_and_a_later_connection in 0..2 {
+            let error = in_time("the call returns", mutex.lock()).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
+            assert!(error.to_string().contains(&format!("run {command}; or add grace=off")), "{error}");
+            disconnect_clients(&server);
+        }
+        assert_eq!(server.cli(&["DBSIZE"]), "0");
+        assert_eq!(server.cli(&command.split(' ').collect::<Vec<_>>()), "OK");
+        unlock(lock_soon(&mutex));
+        assert!(server.has_begun_default_grace(), "{rules}");
     }
-    let renamed = RedisServer::builder().fresh().args(["--rename-command", "INFO", "hidden"]).start();
-    assert!(refusal(&renamed.url()).is_none());
+}
+
+#[test]
+fn connected_client_is_not_refused_when_it_reconnects_without_a_permission() {
+    for change in [&["-info"][..], &["resetkeys", "~lock:*", "~leasehold:{*"]] {
+        let (server, url) = with_user("~* &* +@all");
+        let [active, idle] = [(); 2].map(|()| connect(&url).mutex("lock:a"));
+        unlock(lock_soon(&active));
+        assert_eq!(server.cli(&[&["ACL", "SETUSER", "app"], change].concat()), "OK");
+        disconnect_clients(&server);
+        unlock(lock_soon(&active));
+        unlock(lock_soon(&idle));
+        let error = in_time("the call returns", connect(&url).mutex("lock:a").lock()).unwrap_err();
+        assert!(error.to_string().contains("which the grace period needs"), "{error}");
+    }
+}
+
+#[test]
+fn server_without_info_refuses_no_user() {
+    for name in ["hidden", ""] {
+        for rules in ["~* &* +@all", "~* &* +@all -@dangerous", SOME_KEYS] {
+            let builder = RedisServer::builder().fresh().args(["--rename-command", "INFO", name]);
+            let server = builder.user(&format!("app on >secret {rules}")).start();
+            let locks = connect(&server.url().replace("//", "//app:secret@"));
+            assert!(!locks.guarantees().default_grace, "{rules}");
+            unlock(in_time("the call returns", locks.mutex("lock:a").try_lock()).unwrap().unwrap());
+        }
+    }
 }
 
 #[test]
@@ -191,16 +231,15 @@ fn unusual_servers_grant_locks() {
 
 #[test]
 fn evicted_scripts_cause_no_period() {
-    let valkey = RedisServer::builder().program("valkey-8").fresh();
-    let server = valkey.user("app on >secret ~* &* +@all -@dangerous").start();
-    let (mut neighbour, without_info) = (server.connect(), server.url().replace("//", "//app:secret@"));
+    let server = RedisServer::builder().program("valkey-8").fresh().start();
+    let mut neighbour = server.connect();
     await_end(&server.url());
     for round in 0..2 {
         for number in 0..600 {
             neighbour.call(&["EVAL", &format!("return {}", round * 600 + number), "0"]).unwrap();
         }
         assert!(!server.cli(&["INFO", "stats"]).contains("evicted_scripts:0"));
-        assert!(refusal(&without_info).is_none() && refusal(&server.url()).is_none());
+        assert!(refusal(&server.url()).is_none());
         server.cli(&["FLUSHALL"]);
     }
 }

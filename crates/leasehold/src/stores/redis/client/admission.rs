@@ -22,7 +22,8 @@ pub(crate) struct Admitted<'a> {
 }
 
 impl Client {
-    /// Fails during the default grace period. `asking` if the request is to follow `ASKING`.
+    /// Fails during the default grace period, and for a new client whose user lacks a permission for it.
+    /// `asking` if the request is to follow `ASKING`.
     pub(crate) async fn admit<'a>(
         &self,
         connection: &'a Arc<Connection>,
@@ -30,8 +31,7 @@ impl Client {
         asking: bool,
         deadline: Instant,
     ) -> Result<Admitted<'a>> {
-        let may_pass =
-            connection.is_past_default_grace() || name.skips_default_grace() || connection.has_silent_shard();
+        let may_pass = connection.is_past_default_grace() || name.skips_default_grace();
         if !may_pass {
             let slot = self.keyspace.slot_of(&self.keyspace.keys(name)?);
             Box::pin(self.connector.admit_claim(connection, slot, asking, deadline)).await?;

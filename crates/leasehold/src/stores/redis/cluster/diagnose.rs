@@ -189,10 +189,11 @@ impl ClusterStore {
 async fn weakest_protection(masters: &[(Node, u16)]) -> Protection {
     let looks = masters.iter().map(|(node, _)| node.store.client.connector.protection());
     let rank = |protection: &Protection| match protection {
-        Protection::Off | Protection::Lacking(_) => 0,
-        Protection::Running(_) => 1,
-        Protection::Due(_) => 2,
-        Protection::Ready => 3,
+        Protection::Refused(_) => 0,
+        Protection::Off | Protection::Lacking(_) => 1,
+        Protection::Running(_) => 2,
+        Protection::Due(_) => 3,
+        Protection::Ready => 4,
     };
     let weakest = join_all(looks.collect()).await.into_iter().flatten().min_by_key(rank);
     weakest.unwrap_or_else(|| Protection::Lacking(Obstacle::Server("no master responds".into())))

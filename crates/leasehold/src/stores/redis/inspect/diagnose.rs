@@ -397,7 +397,7 @@ fn role(info: &ServerInfo) -> Finding {
 fn lost_at_restart(config: &RedisConfig, protection: &Protection) -> &'static str {
     match protection {
         _ if config.grace.has_length() => "pauses and finished runs of jobs, which a grace does not protect",
-        Protection::Off | Protection::Lacking(_) => {
+        Protection::Off | Protection::Lacking(_) | Protection::Refused(_) => {
             "locks, so two jobs can run at once, and also pauses and finished runs"
         }
         _ => "locks that no running holder reclaims, and also pauses and finished runs of jobs",

@@ -22,6 +22,10 @@ impl Connector {
             Report::Started { period, .. } if !period.left().is_zero() => Protection::Running(period.left()),
             Report::Over { .. } | Report::Started { .. } => Protection::Ready,
             Report::Due { cause, .. } => Protection::Due(cause),
+            Report::Forbidden(missing) if self.context.may_refuse() => {
+                Protection::Refused(missing.refusal(self.context.user().as_deref()))
+            }
+            Report::Forbidden(missing) => Protection::Lacking(missing.obstacle()),
             Report::Lacking(obstacle) => Protection::Lacking(obstacle),
             Report::Unreachable | Report::Moved(_) => {
                 Protection::Lacking(Obstacle::Server("its record cannot be reached just now".into()))

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use redis::Value;
 
+use super::Missing;
 use super::record::{Place, Report, Verb};
 use crate::clock::task::locked;
 use crate::stores::redis::client::connection::Connection;
@@ -17,6 +18,9 @@ impl Connection {
     pub(super) async fn report(self: &Arc<Self>, place: &Place, verb: Verb) -> Result<Report> {
         let known = locked(&self.context.grace_record).clone();
         let report = self.run_grace_script(place, verb, &known).await?;
+        if let Report::Forbidden(Missing::Key(key)) = report {
+            return self.report_without_key(key).await;
+        }
         let Report::Due { incarnation, .. } = &report else { return Ok(report) };
         let marker = redis::Script::new(&self.marker(incarnation));
         let call = redis::cmd("EVALSHA").arg(marker.get_hash()).arg(1).arg(&place.key).to_owned();

@@ -8,6 +8,7 @@
 //! | file | job |
 //! |---|---|
 //! | `question` | asks until the period is over, and then lets claims pass |
+//! | `permission` | refuses the claims of a new client whose user lacks a permission for the period |
 //! | `watch` | keeps asking on behalf of holders that seldom renew |
 //! | `inspect` | reads the state of the period without starting one |
 //! | `marker` | remembers a finished period in the server's script cache |
@@ -18,6 +19,9 @@
 
 mod inspect;
 mod marker;
+mod permission;
 mod question;
 mod record;
 mod watch;
+
+pub(super) use permission::Missing;

@@ -7,7 +7,7 @@ use super::record::{Place, Report, Verb};
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::connect::flight::Flight;
-use crate::store::grace::default::Running;
+use crate::store::grace::default::{Obstacle, Running};
 use crate::stores::redis::client::connection::Connection;
 use crate::stores::redis::client::connection::connector::Connector;
 use crate::stores::redis::client::connection::gate::Answer;
@@ -46,9 +46,17 @@ impl Connection {
         let (record, period, needs_marker) = match report {
             Report::Over { record, is_restored } => (record, None, is_restored),
             Report::Started { record, period } => (record, Some(period), true),
+            // The next claim asks again, so the client needs no restart once its user has the permission.
+            Report::Forbidden(missing) if context.may_refuse() => {
+                context.refuse(&missing);
+                return answer(None, false);
+            }
+            Report::Forbidden(missing) => {
+                self.go_on_unprotected(&missing.obstacle(), doubts);
+                return answer(None, false);
+            }
             Report::Lacking(obstacle) => {
-                context.acquaintance.warn(&obstacle, &context.location, &context.config.setup);
-                self.gate.passed.store(doubts + 1, Ordering::Release);
+                self.go_on_unprotected(&obstacle, doubts);
                 return answer(None, false);
             }
             // The next claim asks again.
@@ -57,6 +65,7 @@ impl Connection {
                 return Ok(Answer { running: None, is_protected: false, moved: Some(error), doubts });
             }
         };
+        context.establish();
         locked(&context.grace_record).clone_from(&record);
         if let Some(running) = context.acquaintance.meet(period) {
             self.gate.passed.store(0, Ordering::Release);
@@ -67,6 +76,13 @@ impl Connection {
         }
         self.gate.passed.store(doubts + 1, Ordering::Release);
         answer(None, true)
+    }
+
+    fn go_on_unprotected(&self, obstacle: &Obstacle, doubts: u64) {
+        let context = &self.context;
+        context.establish();
+        context.acquaintance.warn(obstacle, &context.location, &context.config.setup);
+        self.gate.passed.store(doubts + 1, Ordering::Release);
     }
 }
 
@@ -112,11 +128,25 @@ impl Connector {
         asking: bool,
         deadline: Instant,
     ) -> Result<()> {
+        if connection.has_silent_shard() {
+            return self.context.check_permission();
+        }
         match self.answer(connection, slot, deadline).await? {
             Answer { running: Some(running), .. } => Err(running.refusal().on_store(&self.context.location)),
             // The claim would get the same redirect, unless this replica were promoted just before it arrives.
             Answer { moved: Some(error), .. } if !asking => Err(error),
-            _ => Ok(()),
+            _ => self.context.check_permission(),
+        }
+    }
+
+    /// Decides on connecting whether this server gets claims, whatever the other masters of a cluster have answered.
+    fn judge_permission(&self, report: &Report) {
+        match report {
+            Report::Forbidden(missing) => self.context.refuse(missing),
+            Report::Unreachable | Report::Moved(_) => {}
+            Report::Over { .. } | Report::Due { .. } | Report::Started { .. } | Report::Lacking(_) => {
+                self.context.establish();
+            }
         }
     }
 
@@ -141,7 +171,9 @@ impl Connector {
             return Ok(connection.clone().ask_about_grace(self.place(0), 0).await?.is_protected);
         }
         let (place, doubts) = (self.place(0), connection.doubts());
-        Ok(match connection.report(&place, Verb::Look).await? {
+        let report = connection.report(&place, Verb::Look).await?;
+        self.judge_permission(&report);
+        Ok(match report {
             // A program that only looks needs no warning.
             Report::Lacking(_) if is_deferred => false,
             // These write nothing, and spare the first claim its question.
@@ -149,6 +181,7 @@ impl Connector {
             | Report::Lacking(_)
             | Report::Unreachable
             | Report::Moved(_)) => connection.conclude(&place, report, doubts).await?.is_protected,
+            Report::Forbidden(_) => false,
             Report::Over { .. } | Report::Due { .. } | Report::Started { .. } => true,
         })
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use redis::{RedisWrite as _, Value};
 
+use super::Missing;
 use crate::clock;
 use crate::clock::task::locked;
 use crate::store::grace::default::{Cause, Obstacle, Period};
@@ -37,6 +38,8 @@ pub(super) enum Report {
         record: String,
         period: Period,
     },
+    /// A permission would give this user the period.
+    Forbidden(Missing),
     Lacking(Obstacle),
     /// The record cannot be reached just now, although locks may be.
     Unreachable,
@@ -45,6 +48,10 @@ pub(super) enum Report {
 }
 
 impl Report {
+    pub(super) fn without_info() -> Self {
+        Self::Lacking(Obstacle::Server("the server does not tell scripts whether it has restarted".into()))
+    }
+
     fn parse(reply: &Value) -> Option<Self> {
         let [kind, record, rest @ ..] = reply.as_sequence()? else { return None };
         let (kind, record) = (reply::text(kind)?, reply::text(record)?);
@@ -148,7 +155,7 @@ impl Connection {
         }
     }
 
-    /// Fails only where a claim would. Whatever works without the period must keep working.
+    /// Fails only where a claim would.
     fn explain_refusal(&self, place: &Place, rejection: &Rejection) -> Result<Report> {
         let error = rejection.clone().into_error(self.context.user().as_deref());
         let (code, key) = (rejection.code.as_str(), &place.key);
@@ -170,16 +177,18 @@ impl Connection {
         if is_redirect || is_from_proxy {
             return Ok(Report::Unreachable);
         }
-        Ok(Report::Lacking(match (rejection.lacks_info(), rejection.is_missing_permission()) {
-            (true, true) => Obstacle::Permission("scripts need the permission +info".into()),
-            (true, false) => {
-                Obstacle::Server("the server does not tell scripts whether it has restarted".into())
+        Ok(match (rejection.lacks_info(), rejection.is_missing_permission()) {
+            (true, true) => Report::Forbidden(Missing::Info),
+            (true, false) => Report::without_info(),
+            (false, true) if rejection.is_missing_pattern() => Report::Forbidden(Missing::Key(key.clone())),
+            // The user lacks a command such as `SET`, which the error of its claims names.
+            (false, true) => Report::Lacking(Obstacle::Permission(format!(
+                "scripts must be able to read and write the key {key}"
+            ))),
+            (false, false) => {
+                Report::Lacking(Obstacle::Server(format!("scripts cannot use the key {key} ({rejection})")))
             }
-            (false, true) => {
-                Obstacle::Permission(format!("scripts must be able to read and write the key {key}"))
-            }
-            (false, false) => Obstacle::Server(format!("scripts cannot use the key {key} ({rejection})")),
-        }))
+        })
     }
 }
 

@@ -1,0 +1,117 @@
+//! Refuses the claims of a new client whose user lacks a permission that the period needs.
+//!
+//! A client is new until a server has given it another answer, or it has sent a claim. After that, a missing permission
+//! only causes a warning: a program that has been working must not stop because it has reconnected.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use redis::Value;
+
+use super::record::Report;
+use crate::clock::task::{catch_panic, locked};
+use crate::store::grace::default::Obstacle;
+use crate::stores::redis::client::connection::Connection;
+use crate::stores::redis::client::connection::context::ServerContext;
+use crate::stores::redis::client::error::{Rejection, shown_user};
+use crate::stores::redis::format::reply;
+use crate::types::{Check, Error, Finding, Result};
+
+/// Names no key, so that a user who may not use the record can run it.
+const READ_INFO: &str = "return redis.pcall('INFO', 'server')";
+
+/// What a user may not use.
+#[derive(Clone, Debug)]
+pub(crate) enum Missing {
+    Info,
+    /// The key of the record.
+    Key(String),
+    InfoAndKey(String),
+}
+
+impl Missing {
+    fn needs(&self) -> String {
+        match self {
+            Self::Info => "the permission +info".into(),
+            Self::Key(key) => format!("access to the key {key}"),
+            Self::InfoAndKey(key) => format!("the permission +info and access to the key {key}"),
+        }
+    }
+
+    pub(super) fn obstacle(&self) -> Obstacle {
+        Obstacle::Permission(format!("scripts need {}", self.needs()))
+    }
+
+    pub(super) fn refusal(&self, user: Option<&str>) -> Error {
+        let rule = match self {
+            Self::Info => "+info",
+            Self::Key(_) => "~leasehold:*",
+            Self::InfoAndKey(_) => "+info ~leasehold:*",
+        };
+        Error::rejected(format!("the user lacks {}, which the grace period needs", self.needs())).advise(format!(
+            "run ACL SETUSER {} {rule}; or add grace=off to the URL, with which a restart or failover can give a lock \
+             two holders",
+            shown_user(user)
+        ))
+    }
+}
+
+impl Connection {
+    /// Completes the report for a user who may not use the record's `key`, which the server checks before the script
+    /// can try `INFO`. If the server can have no period, no permission would help.
+    pub(super) async fn report_without_key(self: &Arc<Self>, key: String) -> Result<Report> {
+        let reply = self.send(redis::cmd("EVAL").arg(READ_INFO).arg(0), self.context.deadline()).await?;
+        if let Value::ServerError(error) = &reply {
+            let rejection = Rejection::of(error);
+            if rejection.is_missing_permission() {
+                return Ok(Report::Forbidden(Missing::InfoAndKey(key)));
+            }
+            let error = rejection.into_error(self.context.user().as_deref());
+            if error.is_transient() || error.has_passing_cause() {
+                return Err(error.on_store(&self.context.location));
+            }
+        }
+        let has_id = reply::text(&reply).is_some_and(|info| info.contains("run_id:"));
+        Ok(if has_id { Report::Forbidden(Missing::Key(key)) } else { Report::without_info() })
+    }
+}
+
+impl ServerContext {
+    /// Whether this server's last answer has made the client refuse its claims.
+    fn is_refusing(&self) -> bool {
+        locked(&self.missing_permission).is_some()
+    }
+
+    /// Whether a missing permission on this server is a reason to refuse claims.
+    pub(super) fn may_refuse(&self) -> bool {
+        self.is_refusing() || !self.shared.is_established.load(Ordering::Acquire)
+    }
+
+    /// Refuses claims on this server, until it gives another answer.
+    pub(super) fn refuse(&self, missing: &Missing) {
+        let is_first = locked(&self.missing_permission).replace(missing.clone()).is_none();
+        let setup = &self.config.setup;
+        // The other nodes may outvote this one, so that no call shows the error until one of them fails.
+        if is_first && setup.is_in_quorum && !setup.is_deferred {
+            let found = format!("the node {} grants no locks", self.location);
+            let meaning = missing.refusal(self.user().as_deref()).to_string();
+            catch_panic(|| tracing::warn!(store = %self.location, "{found}; {meaning}"));
+            setup.report(Check(Finding::GRACE_FORBIDDEN).warning(found, meaning));
+        }
+    }
+
+    /// Stops refusing claims on this server, for good.
+    pub(super) fn establish(&self) {
+        self.shared.is_established.store(true, Ordering::Release);
+        *locked(&self.missing_permission) = None;
+    }
+
+    /// The last check before a claim, on a connection that has not been told that the period is over.
+    pub(super) fn check_permission(&self) -> Result<()> {
+        if let Some(missing) = &*locked(&self.missing_permission) {
+            return Err(missing.refusal(self.user().as_deref()).on_store(&self.location));
+        }
+        self.shared.is_established.store(true, Ordering::Release);
+        Ok(())
+    }
+}
