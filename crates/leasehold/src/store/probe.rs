@@ -34,7 +34,7 @@ pub(crate) fn skipped(findings: &[Finding]) -> Option<Finding> {
     let meaning = if findings.iter().any(|finding| finding.is(Finding::SCHEMA_ABSENT) || is_outdated(finding))
     {
         "a lock would create or upgrade the schema: run doctor again after the first one"
-    } else if findings.iter().any(|finding| finding.is(Finding::LIMITED_NAMES)) {
+    } else if findings.iter().any(|finding| finding.check.contains(Finding::LIMITED_NAMES)) {
         "its name is not allowed: try one that is, with leasehold run -n NAME -- true"
     } else if findings.iter().any(grace::is_unfinished) {
         "leasehold run test -- true waits out the grace: run doctor again after that; \

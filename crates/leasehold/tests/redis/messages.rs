@@ -52,7 +52,7 @@ fn advice_without_a_prefix_covers_the_users_own_names() {
     let server = RedisServer::start();
     let url = url_for_user(&server, &["~leasehold:*", "&*", "+@all"]);
     let findings = block_on(diagnose(&url));
-    let (advice, rule) = only(&findings, "rights").meaning.split_once(": run ").unwrap();
+    let (advice, rule) = only(&findings, "allowed names").meaning.split_once(": run ").unwrap();
     assert!(advice.contains("your own lock names"), "{advice}");
     server.cli(&rule.split(' ').collect::<Vec<_>>());
     assert!(blocking::connect(&url).unwrap().mutex("report").try_lock().unwrap().is_some());

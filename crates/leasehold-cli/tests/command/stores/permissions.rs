@@ -127,7 +127,23 @@ fn users_work_on_a_cluster() {
     add_user(&node, &rule("jobs.md"));
     eventually("the node serves", || node.cli(&["CLUSTER", "INFO"]).contains("cluster_state:ok"));
     let url = node.url().replace("redis", "redis+cluster") + "?";
+    passes_doctor_without_a_prefix(url.trim_end_matches('?'));
     with_and_without_grace(&url, || node.end_grace_of_slot(GRACE));
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn user_whose_names_start_with_the_pattern_needs_no_prefix() {
+    let server = server_with(&rule("stores/redis.md"));
+    passes_doctor_without_a_prefix(&server.url());
+}
+
+fn passes_doctor_without_a_prefix(url: &str) {
+    let env = TestEnv::with_store(as_user(url, "locks"));
+    env.expect("$L run lock:x -- echo ran", 0, "ran\n");
+    let report = env.expect("$L doctor >&2", 0, "");
+    assert_has(&report, "the user may lock only some names");
+    assert_has(&report, "leasehold run -n NAME -- true");
 }
 
 /// Such a user may not even name a key in a call that could write.

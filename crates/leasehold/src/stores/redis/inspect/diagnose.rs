@@ -27,6 +27,7 @@ const SMALL_MEMORY: u64 = 256 << 20;
 const BYTES_PER_NAME_RATE: u64 = 184 * 80 * 60;
 pub(crate) const ASYNCHRONOUS: &str = "replication is asynchronous: a failover can lose the last grants, unless their \
     holders reclaim them in a grace period; let the resource check tokens";
+const PROBE_KEYS: &str = "leasehold-probe-*";
 const SET_LOCK: &str = "SET on the lock's key";
 const SET_SIDE: &str = "SET on the keys leasehold:*";
 const PUBLISH: &str = "PUBLISH on the channels leasehold:*";
@@ -250,7 +251,7 @@ fn missing_patterns(client: &Client, refused: &[&str]) -> Vec<Finding> {
     let prefix = client.keyspace.prefix().split(|byte| *byte == b'=').next().unwrap_or_default();
     if refused.contains(&SET_LOCK) {
         patterns.push(match prefix {
-            [] => "leasehold-probe-*".to_owned(),
+            [] => PROBE_KEYS.to_owned(),
             _ => format!("{}*", Escaped(prefix)),
         });
     }
@@ -258,7 +259,17 @@ fn missing_patterns(client: &Client, refused: &[&str]) -> Vec<Finding> {
         patterns.push("leasehold:*".to_owned());
     }
     let mut findings = Vec::new();
-    if !patterns.is_empty() {
+    if patterns == [PROBE_KEYS] {
+        // Such as the manual's user, if the names themselves start with `lock:`.
+        findings.push(Check(Finding::LIMITED_NAMES).warning(
+            format!("the user may lock only some names, and not {PROBE_KEYS}"),
+            format!(
+                "the user's patterns must cover your own lock names, which doctor cannot check because the URL has no \
+                 prefix. Grant ~{PROBE_KEYS} for a test lock; or, if the user may read and write every key: run ACL \
+                 SETUSER {user} ~*"
+            ),
+        ));
+    } else if !patterns.is_empty() {
         let rule = patterns.join(" ~");
         let advice = if prefix.is_empty() && refused.contains(&SET_LOCK) {
             format!(
