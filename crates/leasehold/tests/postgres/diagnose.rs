@@ -166,3 +166,20 @@ fn doctor_reports_a_second_primary_but_not_a_standby_or_a_second_way_to_the_firs
     old.set("synchronous_standby_names", "gone");
     assert!(expect(&client(&url), "primaries", Severity::Failure).found.contains(&hosts[2]));
 }
+
+#[test]
+fn doctor_warns_that_a_pooler_can_outlast_the_grace_period_of_a_standby() {
+    let primary = PostgresServer::start();
+    primary.set("fsync", "on");
+    let (direct, pooler) = (client(&primary.url()), PgBouncer::start(&primary));
+    let pooled = client(&pooler.url());
+    expect(&pooled, "grace", Severity::Good);
+
+    let _standby = primary.standby();
+    let advice = expect(&client(&pooler.url()), "grace", Severity::Warning).meaning;
+    let page = include_str!("../../../../docs/reference/stores/postgres.md");
+    for setting in ["server_login_retry=1", "server_connect_timeout=2", "grace=30s"] {
+        assert!(advice.contains(setting) && page.contains(setting), "{setting}: {advice}");
+    }
+    expect(&direct, "grace", Severity::Good);
+}

@@ -73,7 +73,7 @@ pub(crate) fn without_option(
     may_forget: bool,
     ttl: Option<Duration>,
 ) -> Finding {
-    let (check, length) = (Check("grace"), ttl.unwrap_or_default().max(DEFAULT_TTL));
+    let check = Check("grace");
     let found = match protection {
         Protection::Refused(error) => return check.failure(error, "no locks can be acquired"),
         Protection::Off => "off".to_owned(),
@@ -90,7 +90,23 @@ pub(crate) fn without_option(
             "after a restart or failover this client can take a lock that they hold: add the option to its URL",
         );
     }
-    let option = match &reading.left {
+    let option = advise_option(reading, ttl);
+    let risk = "a restart or failover can give a held lock to a second holder";
+    match protection {
+        Protection::Off | Protection::Lacking(_) if !may_forget => {
+            check.good(found, "not needed, because this server keeps its locks")
+        }
+        Protection::Off => check.note(found, format!("{risk}: remove grace=off from the URL")),
+        Protection::Lacking(_) => check.warning(found, risk),
+        _ if !may_forget => check.good(found, RECLAIMS),
+        _ => check.good(found, format!("{RECLAIMS}. For holders that are frozen or cut off, {option}")),
+    }
+}
+
+/// Recommends the option, if it would work with this `ttl`.
+pub(crate) fn advise_option(reading: &Reading, ttl: Option<Duration>) -> String {
+    let length = ttl.unwrap_or_default().max(DEFAULT_TTL);
+    match &reading.left {
         Err(error) => {
             format!("let the resource check tokens, since the option grace would not work: {error}")
         }
@@ -101,16 +117,6 @@ pub(crate) fn without_option(
             "add grace={}s to every client's URL: see \"The grace period\" in the manual",
             length.as_millis().div_ceil(1000)
         ),
-    };
-    let risk = "a restart or failover can give a held lock to a second holder";
-    match protection {
-        Protection::Off | Protection::Lacking(_) if !may_forget => {
-            check.good(found, "not needed, because this server keeps its locks")
-        }
-        Protection::Off => check.note(found, format!("{risk}: remove grace=off from the URL")),
-        Protection::Lacking(_) => check.warning(found, risk),
-        _ if !may_forget => check.good(found, RECLAIMS),
-        _ => check.good(found, format!("{RECLAIMS}. For holders that are frozen or cut off, {option}")),
     }
 }
 

@@ -3,15 +3,19 @@
 use std::time::Duration;
 
 use crate::clock;
-use crate::store::grace::{Reading, with_option, without_option};
+use crate::store::grace::{Reading, advise_option, with_option, without_option};
 use crate::stores::postgres::client::Connection;
 use crate::stores::postgres::config::PostgresConfig;
 use crate::stores::postgres::schema::{self, Functions};
 use crate::stores::postgres::state::grace::{explained, left, outdated, stored_length};
 use crate::stores::postgres::state::shared::{Access, StoreContext};
-use crate::types::{Check, Finding, Result};
+use crate::types::{Check, Finding, Result, Severity};
 
 const ASK_THE_OWNER: &str = "let the schema's owner run what `leasehold schema` prints for a URL with grace";
+/// Only PgBouncer's admin console shows these settings.
+const SLOW_POOLER: &str = "after a failed dial, PgBouncer by default waits 15 s, so a holder can miss the period, and a \
+    client of another pooler get its lock. Check that every PgBouncer has server_login_retry=1 and \
+    server_connect_timeout=2, which doctor cannot see, or that all clients share one pooler";
 
 pub(super) async fn check(shared: &StoreContext, connection: &Connection, may_forget: bool) -> Vec<Finding> {
     let config = &shared.connector.config;
@@ -33,7 +37,12 @@ async fn check_default(shared: &StoreContext, connection: &Connection, may_forge
     let has_table = matches!(schema::grace_functions(connection, config).await, Ok(Some(_)));
     let stored = if has_table { stored_length(connection, config).await.ok().flatten() } else { None };
     let left = read_timeline(connection, config).await.map(|()| Duration::ZERO);
-    let mut finding = without_option(&protection, &Reading { left, stored }, may_forget, config.setup.ttl);
+    let (reading, ttl) = (Reading { left, stored }, config.setup.ttl);
+    let mut finding = without_option(&protection, &reading, may_forget, ttl);
+    if connection.is_pooled && may_forget && finding.severity == Severity::Good {
+        let meaning = format!("{SLOW_POOLER}. Otherwise, {}", advise_option(&reading, ttl));
+        finding = Check("grace").warning(format!("{}, behind a pooler", finding.found), meaning);
+    }
     let recommends_option = finding.meaning.contains("add grace=");
     if recommends_option && !has_table && needs_owner(connection, config).await.unwrap_or(true) {
         finding.meaning = format!("{}. Before that, {ASK_THE_OWNER}", finding.meaning);
