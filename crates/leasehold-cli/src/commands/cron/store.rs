@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use leasehold::admin::LockView;
+use leasehold::admin::{LockView, Severity};
 use leasehold::clock::{self, Instant};
 use leasehold::once::{Outlook, State, TickState};
 use leasehold::store::Name;
-use leasehold::{Connector, Locks, Result};
+use leasehold::{Connector, Error, ErrorKind, Locks, Result};
 
 use super::agenda::{Progress, Sight, Starts};
 use super::job::Job;
@@ -40,6 +40,9 @@ impl Store {
         };
         let locks = connect(connector, Some(Instant::FAR), report).await?;
         for warning in warnings.try_iter() {
+            if warning.severity == Severity::Failure {
+                return Err(Error::new(ErrorKind::Rejected, warning.found));
+            }
             log.line(&format!("warning: {}; {}", escaped(&warning.found), warning.meaning));
         }
         let store = Self { locks, time: Arc::default() };

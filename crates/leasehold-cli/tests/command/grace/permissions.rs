@@ -36,6 +36,11 @@ fn user_without_info_may_do_all_but_lock(kind: Kind) {
     for call in ["run -q x -- echo ran", "run --once-per 1h --slot a job -- echo ran", "acquire --ttl 1m x"] {
         assert_has(&env.expect(&format!("$L {call}"), 125, ""), ADVICE);
     }
+    // The runner only warns of a quorum's nodes.
+    if kind != Kind::Quorum {
+        let script = "printf '# leasehold: job\n@yearly true\n' >crontab; $L cron crontab";
+        assert_has(&env.expect(script, 125, ""), ADVICE);
+    }
     assert_has(&text(&env.exits(1, ["doctor"]).stdout), ADVICE);
     unprotected.exits(0, ["doctor"]);
 

@@ -91,12 +91,18 @@ impl ServerContext {
     pub(super) fn refuse(&self, missing: &Missing) {
         let is_first = locked(&self.missing_permission).replace(missing.clone()).is_none();
         let setup = &self.config.setup;
-        // The other nodes may outvote this one, so that no call shows the error until one of them fails.
-        if is_first && setup.is_in_quorum && !setup.is_deferred {
+        if !is_first || setup.is_deferred {
+            return;
+        }
+        let (check, refusal) = (Check(Finding::GRACE_FORBIDDEN), missing.refusal(self.user().as_deref()));
+        if setup.is_in_quorum {
+            // The other nodes may outvote this one, so that no call shows the error until one of them fails.
             let found = format!("the node {} grants no locks", self.location);
-            let meaning = missing.refusal(self.user().as_deref()).to_string();
-            catch_panic(|| tracing::warn!(store = %self.location, "{found}; {meaning}"));
-            setup.report(Check(Finding::GRACE_FORBIDDEN).warning(found, meaning));
+            catch_panic(|| tracing::warn!(store = %self.location, "{found}; {refusal}"));
+            setup.report(check.warning(found, refusal.to_string()));
+        } else {
+            // A scheduler makes no claim until its first tick.
+            setup.report(check.failure(refusal.on_store(&self.location), "no locks can be acquired"));
         }
     }
 
