@@ -76,7 +76,7 @@ struct Guardian {
     /// The pids and names of those that the last signal spared, once they have been listed.
     spared: Option<Vec<(i32, String)>>,
     has_stopped_work: bool,
-    /// Whether any of them has got the longer wait for unfinished work.
+    /// Whether any of them has got the longer wait for unfinished work, and is not known to have finished.
     has_awaited_work: bool,
     /// Whether a termination signal has been forwarded.
     was_interrupted: bool,
@@ -181,7 +181,9 @@ impl Guardian {
         if self.status == Some(ExitStatus::Code(0)) && !self.was_interrupted {
             let any_remain = || pending_terminations().next().is_none() && self.tree.has_work(self.hook);
             self.schedule.follow_work(any_remain, now);
-            self.has_awaited_work |= self.schedule.is_finishing();
+            // In this order: work that was gone before any signal came has finished by itself.
+            let has_finished = || !self.tree.has_work(self.hook) && pending_terminations().next().is_none();
+            self.has_awaited_work = self.schedule.is_finishing() || self.has_awaited_work && !has_finished();
         }
     }
 

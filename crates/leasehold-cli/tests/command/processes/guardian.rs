@@ -176,6 +176,11 @@ fn interrupt_before_the_start_reaches_the_command() {
 /// A guardian whose command has exited 0, and left work that finishes at SIGUSR1. Also returns the work's process group.
 /// A scheduled job's work is awaited from the start, and other work once the usual wait is over.
 fn awaiting_work(env: &TestEnv, is_scheduled: bool) -> (Guardian, Pid) {
+    awaiting_work_beside(env, is_scheduled, "")
+}
+
+/// The command also runs `script`.
+fn awaiting_work_beside(env: &TestEnv, is_scheduled: bool, script: &str) -> (Guardian, Pid) {
     let (none, long) = (Duration::ZERO, Duration::from_secs(120));
     let linger = if is_scheduled { long } else { none };
     let policy = json!({
@@ -186,9 +191,9 @@ fn awaiting_work(env: &TestEnv, is_scheduled: bool) -> (Guardian, Pid) {
         "linger_for_work": long,
         "is_scheduled": is_scheduled,
     });
-    let script = "(trap ': >finished; exit' USR1; trap 'echo >resized' WINCH; echo >ready
+    let work = "(trap ': >finished; exit' USR1; trap 'echo >resized' WINCH; echo >ready
         while sleep 0.05; do :; done) 2>/dev/null &";
-    let guardian = Guardian::with_policy(env, &policy, NEVER, &["sh", "-c", script]);
+    let guardian = Guardian::with_policy(env, &policy, NEVER, &["sh", "-c", &format!("{work} {script}")]);
     guardian.send_stdin();
     let command = common::parse_pid(&guardian.receive()["Started"].to_string());
     env.await_file("ready");
@@ -241,6 +246,24 @@ fn awaited_work_that_is_signalled_directly_does_not_pass_for_finished() {
         common::send(pid, Signal::CONT);
         assert!(has_stopped_work(&guardian));
     }
+}
+
+#[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+fn signal_after_the_work_has_finished_changes_nothing() {
+    let _serial = serialize();
+    let env = TestEnv::new();
+    let daemon = "setsid sh -c 'echo $$ >daemon; exec sleep 120' &";
+    let (guardian, work) = awaiting_work_beside(&env, true, daemon);
+    let daemon = common::parse_pid(&env.await_file("daemon"));
+    let pid = guardian.guardian.id().cast_signed();
+    kill_process_group(work, Signal::USR1).unwrap();
+    common::eventually("the guardian has reaped the work, and waits again", || {
+        common::children(pid) == [daemon] && common::state(pid) == Some('S')
+    });
+    common::send(pid, Signal::TERM);
+    common::send(daemon, Signal::TERM);
+    assert!(!has_stopped_work(&guardian));
 }
 
 /// Runs the helper that execs the command, with this guardian and deadline. Returns its exit code, its message to
