@@ -62,7 +62,7 @@ mod tests {
             assert!(duration(bad).is_err(), "{bad}");
         }
         let error = duration("10M").unwrap_err();
-        assert!(error.contains("10m for ten minutes"), "{error}");
+        assert!(error.contains("min or months"), "{error}");
     }
 
     #[test]

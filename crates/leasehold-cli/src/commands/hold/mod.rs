@@ -71,7 +71,7 @@ const HOLD_HELP: &str = "\
 Prints the name and the fencing token of each lock, separated by a tab. Releases on INT, TERM, HUP or QUIT, \
 or when the parent exits. If the lock is lost, only --detach stops anything: it sends SIGTERM to the calling script, \
 but not to the program that the script is running. To unlock before the script ends, lock only a subshell, as in the last \
-example, which needs bash.
+example, which needs bash. Inside $(..) or a pipeline, $BASHPID is another process, so save it in a variable first.
 
 With --stdin, start the work after the line with the token, and close the input once the work has ended. Any \
 further output, or its end, means that the lock is lost. --cron, --once-per and --record need --stdin: write the work's \

@@ -12,7 +12,9 @@ const EXPECTED: &str = "expected a duration such as 30s, 250ms or 1m30s";
 /// The reason, which may quote a part of `text`. `10M` is refused, because it could mean minutes or months.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if text.contains('M') {
-        return Err("M means months; write 10m for ten minutes, or 1month for a month".into());
+        return Err(
+            "M means months, which is easily taken for minutes; write the unit as min or months".into()
+        );
     }
     // humantime can panic if the sum of the terms overflows, so it gets one term at a time.
     let (mut sum, mut rest) = (Duration::ZERO, text);
