@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use redis::Value;
 
-use super::Missing;
 use super::record::{Place, Report, Verb};
 use crate::clock::task::locked;
 use crate::stores::redis::client::connection::Connection;
+use crate::stores::redis::client::connection::missing::Missing;
 use crate::types::Result;
 
 /// Unlike a refused `SCRIPT LOAD`, this leaves nothing in the server's `ACL LOG`.

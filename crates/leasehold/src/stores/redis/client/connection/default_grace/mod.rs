@@ -23,5 +23,3 @@ mod permission;
 mod question;
 mod record;
 mod watch;
-
-pub(super) use permission::Missing;

@@ -10,51 +10,15 @@ use redis::Value;
 
 use super::record::Report;
 use crate::clock::task::{catch_panic, locked};
-use crate::store::grace::default::Obstacle;
 use crate::stores::redis::client::connection::Connection;
 use crate::stores::redis::client::connection::context::ServerContext;
-use crate::stores::redis::client::error::{Rejection, shown_user};
+use crate::stores::redis::client::connection::missing::Missing;
+use crate::stores::redis::client::error::Rejection;
 use crate::stores::redis::format::reply;
-use crate::types::{Check, Error, Finding, Result};
+use crate::types::{Check, Finding, Result};
 
 /// Names no key, so that a user who may not use the record can run it.
 const READ_INFO: &str = "return redis.pcall('INFO', 'server')";
-
-/// What a user may not use.
-#[derive(Clone, Debug)]
-pub(crate) enum Missing {
-    Info,
-    /// The key of the record.
-    Key(String),
-    InfoAndKey(String),
-}
-
-impl Missing {
-    fn needs(&self) -> String {
-        match self {
-            Self::Info => "the permission +info".into(),
-            Self::Key(key) => format!("access to the key {key}"),
-            Self::InfoAndKey(key) => format!("the permission +info and access to the key {key}"),
-        }
-    }
-
-    pub(super) fn obstacle(&self) -> Obstacle {
-        Obstacle::Permission(format!("scripts need {}", self.needs()))
-    }
-
-    pub(super) fn refusal(&self, user: Option<&str>) -> Error {
-        let rule = match self {
-            Self::Info => "+info",
-            Self::Key(_) => "~leasehold:*",
-            Self::InfoAndKey(_) => "+info ~leasehold:*",
-        };
-        Error::rejected(format!("the user lacks {}, which the grace period needs", self.needs())).advise(format!(
-            "run ACL SETUSER {} {rule}; or add grace=off to the URL, with which a restart or failover can give a lock \
-             two holders",
-            shown_user(user)
-        ))
-    }
-}
 
 impl Connection {
     /// Completes the report for a user who may not use the record's `key`, which the server checks before the script

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use redis::{RedisWrite as _, Value};
 
-use super::Missing;
 use crate::clock;
 use crate::clock::task::locked;
 use crate::store::grace::default::{Cause, Obstacle, Period};
 use crate::stores::redis::client::connection::Connection;
 use crate::stores::redis::client::connection::connector::Connector;
+use crate::stores::redis::client::connection::missing::Missing;
 use crate::stores::redis::client::error::Rejection;
 use crate::stores::redis::config::address::Address;
 use crate::stores::redis::format::keys::slot_tag;
