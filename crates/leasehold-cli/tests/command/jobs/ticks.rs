@@ -234,7 +234,7 @@ fn capital_m_is_refused() {
     for line in
         ["run --once-per 5M x -- echo ran", "hold --stdin --once-per 5M x", "jobs declare --once-per 5M x"]
     {
-        assert!(env.expect(&format!("$L {line}"), 64, "").contains("or 1month"), "{line}");
+        assert!(env.expect(&format!("$L {line}"), 64, "").contains("min or months"), "{line}");
     }
     assert_eq!(env.expect("$L run -q --once-per 5months x -- echo ran", 0, "ran\n"), "");
 }
