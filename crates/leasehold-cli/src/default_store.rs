@@ -6,15 +6,6 @@ use crate::habits;
 use crate::lock::enclosing::Enclosing;
 use crate::output::text::escaped;
 
-/// The user's embedded store.
-pub(crate) const DEFAULT_STORE: &str = "sqlite:";
-
-/// Whether `store` is the default one, perhaps written with its path.
-pub(crate) fn is_default(store: &str) -> bool {
-    let location = |url: &str| leasehold::Connector::new(url).location().ok();
-    location(store) == location(DEFAULT_STORE)
-}
-
 /// Why `--local-store deny` rejects the store, if it does.
 pub(crate) fn denial(cli: &Cli) -> Option<String> {
     if cli.local_store == LocalStore::Allow {

@@ -7,6 +7,9 @@ use leasehold::{Connector, Error, ErrorKind, Locks, Result};
 
 use crate::output::text;
 
+/// The user's embedded store.
+pub(crate) const DEFAULT_STORE: &str = "sqlite:";
+
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Connects. With a deadline, such as that of an explicit `--wait`, it reports a store that is down and retries
@@ -37,4 +40,10 @@ pub(crate) async fn connect(
         }
     }
     Err(Error::new(failure.kind(), "gave up waiting for the store").caused_by(failure))
+}
+
+/// Whether `store` is the default one, perhaps written with its path.
+pub(crate) fn is_default(store: &str) -> bool {
+    let location = |url: &str| Connector::new(url).location().ok();
+    location(store) == location(DEFAULT_STORE)
 }

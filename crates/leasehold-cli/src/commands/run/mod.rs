@@ -21,8 +21,8 @@ use self::args::RunArgs;
 pub(crate) use self::plan::Call;
 use self::plan::RunPlan;
 use crate::child::{self, RunnerContext};
-use crate::default_store;
 use crate::exit::{self, ExitStatus, Failure};
+use crate::lock::connect;
 use crate::lock::enclosing::Enclosing;
 use crate::lock::nested::reenter;
 use crate::lock::reporter::Reporter;
@@ -74,7 +74,7 @@ pub(crate) fn run_job(
 
 fn plan_for(store: &str, args: RunArgs) -> Result<RunPlan, Failure> {
     let mut plan = RunPlan::check(args).map_err(Failure::Flags)?;
-    plan.lock.enclosing.has_chosen_store = Enclosing::is_store_chosen() || !default_store::is_default(store);
+    plan.lock.enclosing.has_chosen_store = Enclosing::is_store_chosen() || !connect::is_default(store);
     Ok(plan)
 }
 
