@@ -94,10 +94,12 @@ impl Upkeep {
         }
     }
 
-    /// Tells the store how much of the lease a reclaim must restore, if the renewal `held` finds the lock missing.
-    pub(super) fn note_rest(&self, held: &Held, now: Instant) {
+    /// Tells the store how much of the lease a reclaim must restore, if the renewal `held` finds the lock missing,
+    /// and how to have the lock renewed at once.
+    pub(super) fn note_renewal(&self, held: &Held, now: Instant, recalled: &Arc<Notify>) {
         if let Some(tenure) = &held.tenure {
             tenure.set_rest(self.lease.valid_until().since(now));
+            tenure.set_keeper(recalled);
         }
     }
 

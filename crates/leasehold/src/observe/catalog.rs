@@ -202,7 +202,7 @@ pub const METRICS: &[Metric] = &[
         name: GRACE_PERIODS,
         kind: Kind::Counter,
         label: None,
-        help: "Grace periods that have refused a claim of this process, after a restart or failover of a server",
+        help: "Grace periods that have refused a claim of this process, after a restart, failover or flush of a server",
     },
 ];
 
