@@ -22,6 +22,8 @@ pub(crate) struct KnownGrace {
     pub(crate) end: Instant,
     pub(super) met: Instant,
     pub(crate) is_default: bool,
+    /// Whether it is only a [pause](Error::pause).
+    is_pause: bool,
 }
 
 impl KnownGrace {
@@ -55,7 +57,15 @@ impl KnownGraces {
     pub(crate) fn record(&self, group: u64, asked: Instant, now: Instant, refusal: &Error) -> bool {
         let Some(left) = refusal.grace_left() else { return false };
         let mut groups = locked(&self.groups);
+        let is_pause = refusal.is_pause();
         let known = groups.get(&group).copied();
+        if is_pause
+            && known.is_some_and(|known| !known.is_pause && now <= known.end.plus(SAME_PERIOD + MAX_DELAY))
+        {
+            return false;
+        }
+        // A pause often leads to a successor's period, which is news.
+        let known = known.filter(|known| known.is_pause == is_pause);
         // A reply that was read late must not postpone a known end that agrees with it. The server rounds
         // `left`, and measures it on its own clock.
         let earliest = asked.plus(left).minus(drift(left));
@@ -63,9 +73,12 @@ impl KnownGraces {
             return false;
         }
         let met = known.filter(|known| now <= known.end).map_or(now, |known| known.met);
-        groups.insert(group, KnownGrace { end: now.plus(left), met, is_default: refusal.is_default_grace() });
+        groups.insert(
+            group,
+            KnownGrace { end: now.plus(left), met, is_default: refusal.is_default_grace(), is_pause },
+        );
         self.has_any.store(true, Ordering::Relaxed);
-        known.is_none_or(|known| asked > known.end.plus(SAME_PERIOD))
+        !is_pause && known.is_none_or(|known| asked > known.end.plus(SAME_PERIOD))
     }
 
     pub(crate) fn latest(&self, group: impl FnOnce() -> u64) -> Option<KnownGrace> {

@@ -1,14 +1,15 @@
-//! The check for the default grace period, and its proof, which every request that can grant a lock needs.
+//! The checks for the default grace period and for a replaced master, and their proof, which every request that can grant a lock needs.
 
 use std::sync::Arc;
 
+use futures_util::future::join;
 use redis::{Cmd, Value};
 
 use super::Client;
 use super::batch::{Job, Operation, SendOptions};
 use super::connection::Connection;
 use super::granting::{REFRESH, REVOKE};
-use crate::clock::Instant;
+use crate::clock::{self, Instant};
 use crate::stores::redis::format::script::{ScriptRef, Variants};
 use crate::types::{Name, Result};
 
@@ -22,8 +23,8 @@ pub(crate) struct Admitted<'a> {
 }
 
 impl Client {
-    /// Fails during the default grace period, and for a new client whose user lacks a permission for it.
-    /// `asking` if the request is to follow `ASKING`.
+    /// Fails during the default grace period, on a master that has been replaced, and for a new client whose user lacks
+    /// a permission for the period. `asking` if the request is to follow `ASKING`.
     pub(crate) async fn admit<'a>(
         &self,
         connection: &'a Arc<Connection>,
@@ -31,12 +32,50 @@ impl Client {
         asking: bool,
         deadline: Instant,
     ) -> Result<Admitted<'a>> {
-        let may_pass = connection.is_past_default_grace() || name.skips_default_grace();
+        loop {
+            match self.admit_or_pause(connection, name, asking, deadline).await {
+                Err(error) if error.is_pause() => {
+                    Box::pin(clock::sleep(error.grace_left().unwrap_or_default())).await
+                }
+                admitted => return admitted,
+            }
+        }
+    }
+
+    /// Like [`admit`](Self::admit), but leaves a pause to the caller. A claim needs that, because
+    /// the time must count towards neither its limit nor its lease.
+    pub(crate) async fn admit_or_pause<'a>(
+        &self,
+        connection: &'a Arc<Connection>,
+        name: &'a Name,
+        asking: bool,
+        deadline: Instant,
+    ) -> Result<Admitted<'a>> {
+        let may_pass =
+            connection.is_past_default_grace() && connection.is_trusted() || name.skips_default_grace();
         if !may_pass {
             let slot = self.keyspace.slot_of(&self.keyspace.keys(name)?);
-            Box::pin(self.connector.admit_claim(connection, slot, asking, deadline)).await?;
+            Box::pin(self.ask_server(connection, slot, asking, deadline)).await?;
         }
         Ok(Admitted { connection, name })
+    }
+
+    async fn ask_server(
+        &self,
+        connection: &Arc<Connection>,
+        slot: u16,
+        asking: bool,
+        deadline: Instant,
+    ) -> Result<()> {
+        let admit = || self.connector.admit_claim(connection, slot, asking, deadline);
+        if connection.is_past_default_grace() {
+            connection.confirm_master(deadline).await?;
+            // The server may have shown a sign of a demotion meanwhile.
+            return if connection.is_past_default_grace() { Ok(()) } else { admit().await };
+        }
+        // Both questions share a round trip.
+        let (admitted, confirmed) = join(admit(), connection.confirm_master(deadline)).await;
+        connection.refuse_if_replaced().and(admitted).and(confirmed)
     }
 }
 

@@ -7,4 +7,5 @@ mod recent_releases;
 pub(super) mod replicas;
 pub(super) mod shared;
 pub(super) mod standing;
+pub(super) mod succession;
 pub(super) mod waiting;

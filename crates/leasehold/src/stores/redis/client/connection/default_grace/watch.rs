@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, Weak};
 
+use futures_util::future::join;
+
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 use crate::store::grace::default::Watched;
@@ -40,7 +42,8 @@ async fn watch(connector: Weak<Connector>, connection: Weak<Connection>, watched
         context.hurry_dials();
         // A lock whose slot has moved depends on another master, which nobody is watching.
         context.shared.map_watched.notify_one();
-        let answer = connector.default_grace(&connection, slot, Instant::FAR).await;
+        let question = connector.default_grace(&connection, slot, Instant::FAR);
+        let (answer, ()) = join(question, connection.check_for_holder(Instant::FAR)).await;
         if answer.is_err() {
             context.shared.map_stale.notify_one();
         }
