@@ -51,11 +51,8 @@ impl Client {
         asking: bool,
         deadline: Instant,
     ) -> Result<Admitted<'a>> {
-        let may_pass =
-            connection.is_past_default_grace() && connection.is_trusted() || name.skips_default_grace();
-        if !may_pass {
-            let slot = self.keyspace.slot_of(&self.keyspace.keys(name)?);
-            Box::pin(self.ask_server(connection, slot, asking, deadline)).await?;
+        if !(is_past_grace(connection, name) && connection.is_trusted()) {
+            Box::pin(self.ask_server(connection, name, asking, deadline)).await?;
         }
         Ok(Admitted { connection, name })
     }
@@ -63,20 +60,25 @@ impl Client {
     async fn ask_server(
         &self,
         connection: &Arc<Connection>,
-        slot: u16,
+        name: &Name,
         asking: bool,
         deadline: Instant,
     ) -> Result<()> {
+        let slot = self.keyspace.slot_of(&self.keyspace.keys(name)?);
         let admit = || self.connector.admit_claim(connection, slot, asking, deadline);
-        if connection.is_past_default_grace() {
+        if is_past_grace(connection, name) {
             connection.confirm_master(deadline).await?;
             // The server may have shown a sign of a demotion meanwhile.
-            return if connection.is_past_default_grace() { Ok(()) } else { admit().await };
+            return if is_past_grace(connection, name) { Ok(()) } else { admit().await };
         }
         // Both questions share a round trip.
         let (admitted, confirmed) = join(admit(), connection.confirm_master(deadline)).await;
         connection.refuse_if_replaced().and(admitted).and(confirmed)
     }
+}
+
+fn is_past_grace(connection: &Connection, name: &Name) -> bool {
+    connection.is_past_default_grace() || name.skips_default_grace()
 }
 
 // These return the inner futures, because another `async fn` would add to the size of every claim's future.

@@ -16,6 +16,12 @@ const TRUST_IN_CLUSTER: Duration = Duration::from_secs(5);
 const TRUST_ALONE: Duration = Duration::from_secs(60);
 /// The longest that a claim waits for a scout, or for a cluster's master to hear from its peers.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(250);
+/// How often a waiting claim looks whether the scout has returned.
+pub(crate) const POLL: Duration = Duration::from_millis(10);
+/// The mark while a scout is out.
+pub(crate) const SCOUTING: &str = "";
+/// The mark for the rest of the turn of a scout that has found no successor.
+pub(crate) const NO_SUCCESSOR: &str = "-";
 /// A cluster's master that answers within this time has not been frozen, or has only just resumed.
 const PROMPT: Duration = Duration::from_millis(5);
 
@@ -59,7 +65,7 @@ impl Lineage {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Check<'a> {
     pub(crate) master: &'a Lineage,
-    /// Empty while another client is the scout. Otherwise the id of a master that has been replaced.
+    /// [`SCOUTING`], [`NO_SUCCESSOR`], or the id of a master that has been replaced.
     pub(crate) mark: Option<&'a str>,
     pub(crate) expected_replicas: usize,
     /// The time since the connection was opened.
@@ -73,7 +79,7 @@ pub(crate) enum Step {
     GoOn,
     /// Scout beside the claims. A client in use is in time for the successor's grace period.
     Scout,
-    /// Scout before the claims. That period may have ended while this client was idle.
+    /// Scout before the claims, or wait for the scout that is out. That period may have ended while this client was idle.
     ScoutFirst,
     Leave,
 }
@@ -86,12 +92,11 @@ impl Check<'_> {
         let lacks_replica = self.master.following < self.expected_replicas;
         // The dial of a new connection has just shown where the address leads.
         let is_new = self.age < TRUST;
-        if !lacks_replica || is_new || self.mark.is_some() {
-            Step::GoOn
-        } else if self.overdue > TRUST {
-            Step::ScoutFirst
-        } else {
-            Step::Scout
+        match self.mark {
+            _ if !lacks_replica || is_new => Step::GoOn,
+            None | Some(SCOUTING) if self.overdue > TRUST => Step::ScoutFirst,
+            None => Step::Scout,
+            Some(_) => Step::GoOn,
         }
     }
 }
@@ -127,7 +132,9 @@ mod tests {
             ("it left before this client came",     0, 0, true,  None,           600, 1,   Scout),
             ("the client has been idle",            0, 1, true,  None,           600, 3,   ScoutFirst),
             ("the connection is new",               0, 0, true,  None,           1,   1,   GoOn),
-            ("another client is the scout",         0, 1, true,  Some(""),       600, 3,   GoOn),
+            ("another client is the scout",         0, 1, true,  Some(""),       600, 0,   GoOn),
+            ("and this one has been idle",          0, 1, true,  Some(""),       600, 3,   ScoutFirst),
+            ("a scout has just found nothing",      0, 1, true,  Some("-"),      600, 3,   GoOn),
             ("a scout has found the successor",     0, 1, true,  Some("ours"),   600, 0,   Leave),
             ("a new client reaches the old master", 1, 0, true,  Some("ours"),   0,   0,   Leave),
             ("the mark was copied from another",    1, 1, true,  Some("theirs"), 600, 0,   GoOn),

@@ -16,7 +16,7 @@ use crate::clock::task::{catch_panic, locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::stores::redis::config::address::Endpoint;
 use crate::stores::redis::format::reply;
-use crate::stores::redis::state::succession::Lineage;
+use crate::stores::redis::state::succession::{Lineage, NO_SUCCESSOR, POLL, SCOUTING};
 
 /// The least time between two scouts of one address, whatever their process.
 const TURN_MS: u64 = 1000;
@@ -32,13 +32,40 @@ impl Connection {
         redis::cmd("SET").arg(self.mark_key()).arg(id).arg("PX").arg(MARK_MS).to_owned()
     }
 
-    /// Dials the address afresh, unless another client has just done so. Any failure ends the attempt in silence.
-    pub(super) async fn scout(self: &Arc<Self>) {
-        let context = &self.context;
-        let turn = redis::cmd("SET").arg(self.mark_key()).arg("").arg("PX").arg(TURN_MS).arg("NX").to_owned();
-        if !write(&self.inner, &turn, context.deadline()).await {
-            return;
+    /// Returns whether this client got the turn.
+    pub(super) async fn scout(self: &Arc<Self>) -> bool {
+        let set = |mark| redis::cmd("SET").arg(self.mark_key()).arg(mark).to_owned();
+        if !write(&self.inner, set(SCOUTING).arg("PX").arg(TURN_MS).arg("NX"), self.context.deadline()).await
+        {
+            return false;
         }
+        self.follow_address().await;
+        if self.trust.replaced.get().is_none()
+            && self.mark(self.context.deadline()).await.as_deref() == Some(SCOUTING)
+        {
+            write(&self.inner, set(NO_SUCCESSOR).arg("KEEPTTL").arg("XX"), self.context.deadline()).await;
+        }
+        true
+    }
+
+    /// Waits until another client's scout has returned, and leaves the master with this `id` if it is marked then.
+    pub(super) async fn await_scout(&self, id: &str, limit: Instant) {
+        loop {
+            match self.mark(limit).await.as_deref() {
+                Some(SCOUTING) if clock::now() < limit => clock::sleep(POLL).await,
+                Some(mark) if mark == id => return self.leave(id),
+                _ => return,
+            }
+        }
+    }
+
+    async fn mark(&self, deadline: Instant) -> Option<String> {
+        reply::text(&send(&self.inner, redis::cmd("GET").arg(self.mark_key()), deadline).await?)
+    }
+
+    /// Dials the address afresh, and marks whichever master has been replaced. Any failure ends the attempt in silence.
+    async fn follow_address(self: &Arc<Self>) {
+        let context = &self.context;
         let dial = Self::open(context, &self.address, None);
         let Some(Ok(fresh)) = clock::timeout_at(context.dial_deadline(context.timeout()), dial).await else {
             return;

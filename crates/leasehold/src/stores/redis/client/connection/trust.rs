@@ -16,11 +16,9 @@ use crate::store::connect::flight::Flight;
 use crate::stores::redis::client::error::Rejection;
 use crate::stores::redis::config::address::Address;
 use crate::stores::redis::format::reply;
-use crate::stores::redis::state::succession::{self, Check, Lineage, PATIENCE, Step};
+use crate::stores::redis::state::succession::{self, Check, Lineage, PATIENCE, POLL, Step};
 use crate::types::{Error, Result};
 
-/// How often a claim looks whether the scout has returned.
-const POLL: Duration = Duration::from_millis(10);
 /// A check that takes longer does not count towards the limit of a call.
 const NOTABLE: Duration = Duration::from_millis(25);
 
@@ -121,7 +119,7 @@ impl Connection {
     async fn check(self: Arc<Self>) -> Result<()> {
         let (trust, is_cluster, sent) = (&self.trust, self.context.shared.is_cluster, self.age());
         let Some((master, mark)) = self.ask_master().await? else {
-            trust.until.store(u64::MAX, Ordering::Release);
+            trust.until.store(millis(self.age() + succession::trust(0, is_cluster)), Ordering::Release);
             return Ok(());
         };
         let answered = self.age();
@@ -136,10 +134,10 @@ impl Connection {
                 Check { master: &master, mark: mark.as_deref(), expected_replicas, age: sent, overdue };
             match check.step() {
                 Step::GoOn => {}
-                Step::Scout => self.start_scout(),
+                Step::Scout => self.start_scout(None),
                 Step::ScoutFirst => {
                     trust.paused_until.store(millis(answered + PATIENCE), Ordering::Release);
-                    self.start_scout();
+                    self.start_scout(Some(master.id.clone()));
                 }
                 Step::Leave => {
                     self.leave(&master.id);
@@ -154,10 +152,15 @@ impl Connection {
         Ok(())
     }
 
-    fn start_scout(self: &Arc<Self>) {
-        let connection = self.clone();
+    /// `awaited` is the master's id if claims wait for the result, which may then be that of another client.
+    fn start_scout(self: &Arc<Self>, awaited: Option<String>) {
+        let (connection, limit) = (self.clone(), clock::now().plus(PATIENCE));
         spawn_boxed(&self.context.runtime, async move {
-            connection.scout().await;
+            if !connection.scout().await
+                && let Some(id) = awaited
+            {
+                connection.await_scout(&id, limit).await;
+            }
             connection.trust.paused_until.store(0, Ordering::Release);
         });
     }
