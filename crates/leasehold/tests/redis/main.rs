@@ -16,6 +16,7 @@ mod holder;
 mod imitations;
 mod messages;
 mod modes;
+mod moved;
 mod names;
 mod network;
 mod outage;

@@ -1,0 +1,148 @@
+//! An address that moves to a promoted replica, while the old master stays writable. A proxy stands for the address.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use leasehold::{ErrorKind, Guard, Locks};
+use leasehold_chaos::eventually;
+use leasehold_chaos::proxy::{Fault, Proxy};
+use leasehold_chaos::servers::RedisServer;
+use pollster::block_on;
+
+use crate::support::default_grace::{EVERY_MODE, assert_kept, await_reclaims, hold_all};
+use crate::support::faults::{connect, in_time, lock_soon, ms, unlock};
+use crate::support::redis::{has_key, master_and_replica};
+
+/// Longer than twice the time for which a master's answer counts.
+const IDLE: Duration = Duration::from_millis(4500);
+
+fn mark_key(address: &Proxy) -> String {
+    format!("leasehold:scout:127.0.0.1:{}", address.port())
+}
+
+fn promote(replica: &RedisServer) {
+    assert_eq!(replica.cli(&["REPLICAOF", "NO", "ONE"]), "OK");
+}
+
+fn master_id(server: &RedisServer) -> String {
+    let info = server.cli(&["INFO", "replication"]);
+    info.lines().find_map(|line| line.strip_prefix("master_replid:")).unwrap().trim().into()
+}
+
+/// Takes a free lock with a single attempt, which must report nothing.
+#[track_caller]
+fn lock_quietly(locks: &Locks, name: &str) {
+    let has_reported = Arc::new(AtomicBool::new(false));
+    let reported = has_reported.clone();
+    let mutex = locks.mutex(name).on_outage(move |_| reported.store(true, Ordering::Relaxed));
+    unlock(in_time("the attempt ends", mutex.try_lock()).unwrap().expect("the lock is free"));
+    assert!(!has_reported.load(Ordering::Relaxed));
+}
+
+/// Moves the address while a client holds locks of every mode, which the replica has never seen.
+fn move_with_holders() -> (RedisServer, RedisServer, Proxy, Vec<Guard>) {
+    let (old, new) = master_and_replica();
+    let address = Proxy::start(old.port());
+    assert_eq!(new.cli(&["CONFIG", "SET", "masterauth", "prevents-reconnecting"]), "OK");
+    assert_eq!(old.cli(&["CLIENT", "KILL", "TYPE", "replica"]), "1");
+    let guards = hold_all(&connect(&address.url()), &EVERY_MODE);
+    promote(&new);
+    address.set_upstream(new.port());
+    await_reclaims(&connect(&(new.url() + "?grace=off")), &guards);
+    (old, new, address, guards)
+}
+
+#[test]
+fn holders_follow_the_address_and_keep_their_locks() {
+    let (_old, _new, address, guards) = move_with_holders();
+    assert_kept(&address.url(), guards);
+}
+
+#[test]
+fn old_master_is_refused_until_its_successor_is_gone() {
+    let (old, mut new, address, _guards) = move_with_holders();
+    eventually("the old master is marked", || old.cli(&["GET", &mark_key(&address)]) == master_id(&old));
+    address.set_upstream(old.port());
+    let late = connect(&address.url());
+    let error = block_on(late.mutex("free").try_lock()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    assert!(["stop or demote", &master_id(&old)].iter().all(|it| error.to_string().contains(it)), "{error}");
+    // Another application, whose address has not moved, may go on with the old master.
+    lock_quietly(&connect(&old.url()), "free");
+    new.kill9();
+    unlock(lock_soon(&late.mutex("free")));
+}
+
+#[test]
+fn idle_client_sends_nothing_and_follows_the_address_when_it_wakes() {
+    let (old, new) = master_and_replica();
+    let address = Proxy::start(old.port());
+    let idle = connect(&address.url());
+    unlock(lock_soon(&idle.mutex("a")));
+    promote(&new);
+    address.set_upstream(new.port());
+    address.forget();
+    std::thread::sleep(IDLE);
+    assert_eq!(address.commands(), []);
+    eventually("the client uses the successor", || {
+        let Ok(Some(guard)) = block_on(idle.mutex("a").try_lock()) else { return false };
+        let is_on_successor = has_key(&new, "a");
+        drop(block_on(guard.unlock()));
+        is_on_successor
+    });
+}
+
+#[test]
+fn missing_replica_fails_no_call_and_costs_one_dial_a_second() {
+    let (master, mut replica) = master_and_replica();
+    let address = Proxy::start(master.port());
+    let clients: Vec<_> = (0..12).map(|_| connect(&address.url())).collect();
+    let round = || clients.iter().for_each(|client| lock_quietly(client, "a"));
+    round();
+    replica.kill9();
+    let (began, dials) = (Instant::now(), address.accepted());
+    address.forget();
+    eventually("each client has checked twice", || {
+        round();
+        address.count(|command| command.name() == "GET") >= 2 * clients.len()
+    });
+    let scouts = address.accepted() - dials;
+    assert!((1..=began.elapsed().as_secs() + 1).contains(&scouts), "{scouts} in {:?}", began.elapsed());
+}
+
+#[test]
+fn wait_for_a_scout_that_hangs_counts_towards_no_limit() {
+    let (master, mut replica) = master_and_replica();
+    let address = Proxy::start(master.port());
+    let idle = connect(&address.url());
+    unlock(lock_soon(&idle.mutex("a")));
+    replica.kill9();
+    std::thread::sleep(IDLE);
+    let known = address.accepted();
+    let hang = address.inject(Fault::HoldRequest, move |command| command.connection > known);
+    let began = Instant::now();
+    let guard = in_time("the call ends", idle.mutex("a").lock_for(ms(200)));
+    unlock(guard.unwrap().expect("the lock is free"));
+    hang.wait();
+    assert!(began.elapsed() >= ms(250), "the claim did not wait for the scout");
+}
+
+#[test]
+fn master_without_replicas_is_asked_once_and_not_at_all_without_grace() {
+    let server = RedisServer::start();
+    for (options, checks) in [("", 1), ("?grace=off", 0)] {
+        let address = Proxy::start(server.port());
+        let locks = connect(&(address.url() + options));
+        (0..20).for_each(|_| lock_quietly(&locks, "a"));
+        assert_eq!(address.count(|command| command.mentions(mark_key(&address))), checks, "{options}");
+    }
+}
+
+#[test]
+fn user_who_may_not_read_the_mark_locks_as_before() {
+    let rules = "app on >secret ~lock:* ~leasehold:[^s]* &* +@all";
+    let server = RedisServer::builder().user(rules).start();
+    let locks = connect(&(server.url().replace("//", "//app:secret@") + "?prefix=lock:"));
+    lock_quietly(&locks, "a");
+}
