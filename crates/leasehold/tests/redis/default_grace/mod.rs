@@ -1,6 +1,7 @@
 //! The grace period that a URL without the option `grace` has.
 
 mod callers;
+mod doctor;
 mod reclaims;
 mod servers;
 

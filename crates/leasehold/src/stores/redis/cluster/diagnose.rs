@@ -18,7 +18,7 @@ use crate::stores::redis::client::guarantees::{CHECK_AS_ADMIN, ServerInfo, setti
 use crate::stores::redis::format::keys::{SLOTS, slot_tag};
 use crate::stores::redis::format::reply;
 use crate::stores::redis::grace;
-use crate::stores::redis::inspect::diagnose;
+use crate::stores::redis::inspect::{cache, diagnose, flush};
 use crate::types::{Check, Finding, Name, Result, Severity};
 
 impl ClusterStore {
@@ -41,6 +41,7 @@ impl ClusterStore {
             &protection,
             true,
         ));
+        findings.extend(flush::by_config(&self.nodes.config.node, true));
         findings.extend(timeout);
         for (node, slot) in &probed {
             match self.node(node, *slot, &protection).await {
@@ -127,6 +128,7 @@ impl ClusterStore {
         findings.extend(diagnose::permissions(&node.store.client, &connection, &name, &index).await?);
         findings.extend(self.cluster_permissions(node, &index).await?);
         findings.push(self.push_messages(node, slot).await?);
+        findings.push(cache::finding(&node.store.client, &connection).await);
         for finding in &mut findings {
             finding.check = format!("{} of {}", finding.check, node.endpoint);
         }

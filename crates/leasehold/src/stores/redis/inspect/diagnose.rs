@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use redis::{Cmd, Pipeline, Value};
 
-use super::masters;
+use super::{cache, flush, masters};
 use crate::clock;
 use crate::store::grace::Protection;
 use crate::store::grace::default::Obstacle;
@@ -74,6 +74,8 @@ async fn check_server(client: &Client) -> Result<(Vec<Finding>, Arc<Connection>,
     let index = [client.keyspace.index(), b":probe-", id.to_string().as_bytes()].concat();
     findings.extend(permissions(client, &connection, &name, &index).await?);
     findings.push(extras(client, &connection).await?);
+    findings.push(flush::finding(client, &connection).await);
+    findings.push(cache::finding(client, &connection).await);
     Ok((findings, connection, info))
 }
 
