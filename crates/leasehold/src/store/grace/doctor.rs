@@ -11,8 +11,7 @@ use crate::types::{Check, Error, Finding, Query, Result};
 const SAMPLE: usize = 1_000;
 /// The tombstones that keep an ended hold from being reclaimed last this long.
 pub(super) const MAX_LENGTH: Duration = Duration::from_secs(3600);
-const UNFINISHED: &str =
-    "the store is new, or has restarted or failed over: it grants nothing for one grace from the first claim";
+const UNFINISHED: &str = "the store is new, or has restarted, failed over or been flushed: it grants nothing for one grace from the first claim";
 const RECLAIMS: &str =
     "after a restart or failover, running holders have a few seconds to reclaim their locks";
 
