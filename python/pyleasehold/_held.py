@@ -47,7 +47,7 @@ class Held(Block):
     TTL. In a forked child it counts as lost, and releasing it does nothing.
 
     If the lease runs out, the hold counts as lost before the store can grant the lock again. If the store loses the
-    lock, as in a flush of Redis, the next renewal finds out, and another holder may have started by then. See
+    lock, as when Redis evicts it, the next renewal finds out, and another holder may have started by then. See
     docs/concepts/guarantees.md in Leasehold's repository.
     """
 

@@ -49,7 +49,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// # What a guard can know
 /// [`status`](Self::status) and [`remaining`](Self::remaining) count the lease from before the request was
 /// sent. So if the lease runs out, [`lost`](Self::lost) resolves before the store can grant the lock to another
-/// claim. If the store [loses the lock](crate#what-a-lock-cannot-promise), as in a flush of Redis, the guard
+/// claim. If the store [loses the lock](crate#what-a-lock-cannot-promise), as when Redis evicts it, the guard
 /// finds out only at its next renewal, and another holder may have started by then. The same goes for a paused
 /// virtual machine whose clocks have stopped.
 ///
@@ -195,7 +195,7 @@ impl Guard {
     /// Resolves with the reason when the lock is lost.
     ///
     /// If the lease runs out, that is before the store can grant the lock again. If the store
-    /// [loses the lock](crate#what-a-lock-cannot-promise), as in a flush of Redis, the next renewal finds out,
+    /// [loses the lock](crate#what-a-lock-cannot-promise), as when Redis evicts it, the next renewal finds out,
     /// and another holder may have started by then.
     ///
     /// The future does not borrow the guard, so **end a task that watches it when you unlock or drop the guard.**
