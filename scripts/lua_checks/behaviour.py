@@ -1,6 +1,9 @@
 """Runs seeded calls with each script and with that of the last release, in two databases of one server.
 
 After every call, the replies, the commands (messages included), the keys and their expiry times must be equal.
+
+The last release does not check for a flush. So half of the seeds on a single server use the variant without that check.
+In the others, only its commands may differ: nobody listens, so it must have no effect.
 """
 
 import difflib
@@ -25,6 +28,11 @@ def difference(old: list[object], new: list[object]) -> str:
     )
 
 
+def messages(commands: str) -> str:
+    """The commands that publish to a waiter."""
+    return "\n".join(it for it in commands.splitlines() if "PUBLISH" in it and "leasehold:held:" not in it)
+
+
 def compare(program: str, seeds: range, with_coverage: bool) -> None:
     coverage, counts = Coverage(), Counter[str]()
     current = texts.current(coverage.instrument if with_coverage else None)
@@ -33,23 +41,28 @@ def compare(program: str, seeds: range, with_coverage: bool) -> None:
         client.config_set("hash-max-ziplist-value", 9999, "hash-max-ziplist-entries", 9999)
 
         @functools.cache
-        def digests(name: str, variant: str) -> list[str]:
+        def digests(name: str, variant: str, is_watched: bool) -> list[str]:
             pair = [COMMANDS] * 2
             if name != "commands":
-                pair = [texts.amended(texts.released()[name, variant]), current[name, variant]]
+                today = "unwatched" if variant == "server" and not is_watched else variant
+                pair = [texts.amended(texts.released()[name, variant]), current[name, today]]
             return [client.script_load(HARNESS.replace("-- @script", it)) for it in pair]
 
         for seed in seeds:
             client.flushall()
             story = Story(seed)
             for call in story:
-                (variant, last), conditions = story.variant_of(call.script), story.conditions()
+                variant, last = story.variant_of(call.script)
+                is_watched = variant == "server" and call.script in ("acquire", "revoke") and seed % 2 == 1
+                conditions = story.conditions(fails_by_number=not is_watched)
                 both = client.pipeline(transaction=False)
-                for database, digest in enumerate(digests(call.script, variant)):
+                for database, digest in enumerate(digests(call.script, variant, is_watched)):
                     both.evalsha(
                         digest, len(call.keys), *call.keys, *call.arguments, *last, database, conditions
                     )
                 (*old, _), (*new, places) = both.execute()
+                if is_watched:
+                    old[1], new[1] = messages(old[1]), messages(new[1])
                 if old != new:
                     sys.exit(f"{program}, seed {seed}: {call!s:.2000}\n{conditions}\n{difference(old, new)}")
                 story.dump = new[-1]

@@ -171,7 +171,7 @@ def compare(program: str) -> None:
         for name, case in (LOCK_AND_UNLOCK | OTHERS).items():
             old = count(client, directory, before, case()) / 1000
             new = count(client, directory, now, case()) / 1000
-            print(f"{name:32} {old:7.0f} {new:7.0f} {new / old - 1:+5.0%}", flush=True)
+            print(f"{name:32} {old:7.0f} {new:7.0f} {new / old - 1:+7.1%}", flush=True)
             if name in LOCK_AND_UNLOCK:
                 total += new
                 if new / old - 1 > MAX_GROWTH:
@@ -183,7 +183,7 @@ def compare(program: str) -> None:
         for name in "free", "free, new name":
             old = count(client, directory, now, LOCK_AND_UNLOCK[name]()) / 1000
             new = count(client, directory, now, with_keep_tokens(LOCK_AND_UNLOCK[name]())) / 1000
-            print(f"{name:32} {old:7.0f} {new:7.0f} {new / old - 1:+5.0%}", flush=True)
+            print(f"{name:32} {old:7.0f} {new:7.0f} {new / old - 1:+7.1%}", flush=True)
     if too_dear:
         sys.exit(f"more than {MAX_GROWTH:.0%} dearer: {'; '.join(too_dear)}")
     if total > MAX_TOTAL:

@@ -13,8 +13,10 @@ ROOT = Path(__file__).resolve().parents[2]
 CRATE = Path("crates/leasehold")
 SOURCES = "src/stores/redis/lua"
 # What has changed on purpose since the last release, as replacements in its text. Empty this after a release.
-AMENDMENTS: dict[str, str] = {}
-VARIANTS = ["server", "cluster", "grace", "brief"]
+AMENDMENTS: dict[str, str] = {
+    # A missing clock key may be the trace of a flush, so the shortcut leaves it to the rules.
+    "local is_past = not text or #text": "local is_past = text and #text",
+}
 
 Texts = dict[tuple[str, str], str]
 
@@ -31,9 +33,9 @@ def current(edit: Callable[[str, str], str] | None = None, root: Path = ROOT) ->
         variables = {**os.environ, "OUT_DIR": directory}
         subprocess.run(out / "join", cwd=out, env=variables, stdout=subprocess.DEVNULL, check=True)
         return {
-            (script.stem, variant): (sources / f"variant/{variant}.lua").read_text() + script.read_text()
+            (script.stem, variant.stem): variant.read_text() + script.read_text()
             for script in out.glob("*.lua")
-            for variant in VARIANTS
+            for variant in sources.glob("variant/*.lua")
         }
 
 
