@@ -310,7 +310,8 @@ fn by_slot(mut batch: Vec<Box<Job>>) -> Vec<Vec<Box<Job>>> {
 
 async fn run(mut batch: Vec<Box<Job>>, connection: MultiplexedConnection, closed: Arc<AtomicBool>) {
     let Some(mut reply) = call(&connection, &mut batch).await else { return };
-    if batch.len() > 1 && matches!(&reply, Ok(Value::ServerError(error)) if error.code() != "GRACE") {
+    let is_grace = |code| matches!(code, "GRACE" | "FLUSHED");
+    if batch.len() > 1 && matches!(&reply, Ok(Value::ServerError(error)) if !is_grace(error.code())) {
         // The whole command failed. Retry singly to find the job at fault; the scripts are idempotent.
         for job in &mut batch {
             if let Some(reply) = call(&connection, std::slice::from_mut(job)).await {
