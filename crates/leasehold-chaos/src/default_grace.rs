@@ -8,6 +8,8 @@ use crate::servers::RedisServer;
 
 /// The record's key, except on a cluster.
 pub const RECORD: &str = "leasehold:restart";
+/// The key of the record of a flush.
+pub const FLUSH_RECORD: &str = "leasehold:flushed";
 const DATABASES: u8 = 16;
 
 /// Leaves the server as clients do once its period is over. Does nothing where it would have none.
@@ -49,6 +51,26 @@ impl RedisServer {
     pub fn has_begun_default_grace(&self) -> bool {
         let incarnation = incarnation(&mut self.connect()).ok().flatten().expect("INFO names the process");
         self.cli(&["GET", RECORD]).starts_with(&incarnation)
+    }
+
+    /// Waits until exactly this many clients listen for a flush of the database.
+    #[track_caller]
+    pub fn await_flush_listeners(&self, database: u8, count: usize) {
+        let (channel, count) = (format!("leasehold:held:{database}"), count.to_string());
+        crate::eventually("as many clients listen for a flush", || {
+            self.cli(&["PUBSUB", "NUMSUB", &channel]).lines().last() == Some(&count)
+        });
+    }
+
+    /// Keeps keys from expiring, and so the period of a flush from ending. Requires
+    /// [`own_clock`](crate::servers::Builder::own_clock).
+    pub fn stop_clock(&self) {
+        self.wall_clock.as_ref().expect("started with own_clock").set_stopped(true);
+    }
+
+    /// Undoes [`stop_clock`](Self::stop_clock). The clock jumps ahead by the time that it has missed.
+    pub fn resume_clock(&self) {
+        self.wall_clock.as_ref().expect("started with own_clock").set_stopped(false);
     }
 }
 

@@ -178,7 +178,7 @@ impl Builder {
 pub struct RedisServer {
     builder: Builder,
     folder: TempDir,
-    wall_clock: Option<WallClock>,
+    pub(crate) wall_clock: Option<WallClock>,
     port: u16,
     tls_port: u16,
     process: Option<(Process, Arc<Output>)>,

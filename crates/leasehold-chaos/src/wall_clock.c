@@ -1,4 +1,5 @@
 /* A preload library that shifts the wall clock by the microseconds in the file $WALL_CLOCK_OFFSET.
+ * If a second number follows and is not 0, the clock stands still at that many microseconds since the epoch.
  * The monotonic clock is not affected, as with a real clock step.
  * libfaketime is not an option: it and redis-server's jemalloc call each other recursively at start-up. */
 #define _GNU_SOURCE
@@ -18,7 +19,7 @@ __attribute__((constructor)) static void find_offset(void) {
     const char *path = getenv("WALL_CLOCK_OFFSET");
     int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     if (file < 0) return;
-    void *page = mmap(NULL, sizeof *offset, PROT_READ, MAP_SHARED, file, 0);
+    void *page = mmap(NULL, 2 * sizeof *offset, PROT_READ, MAP_SHARED, file, 0);
     close(file);
     if (page != MAP_FAILED) offset = page;
 }
@@ -26,6 +27,8 @@ __attribute__((constructor)) static void find_offset(void) {
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int failed = syscall(SYS_clock_gettime, clock, now);
     if (failed || !offset || (clock != CLOCK_REALTIME && clock != CLOCK_REALTIME_COARSE)) return failed;
+    int64_t stopped_at = offset[1];
+    if (stopped_at) *now = (struct timespec){stopped_at / 1000000, stopped_at % 1000000 * 1000};
     int64_t nanos = now->tv_nsec + *offset % 1000000 * 1000;
     now->tv_sec += *offset / 1000000 + (nanos >= 1000000000) - (nanos < 0);
     now->tv_nsec = nanos >= 1000000000 ? nanos - 1000000000 : nanos < 0 ? nanos + 1000000000 : nanos;

@@ -1,8 +1,7 @@
 //! Steps the wall clock of selected processes without affecting their timers or other processes.
 
 use std::fs::{OpenOptions, Permissions};
-use std::io::Write;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -22,7 +21,7 @@ impl WallClock {
     #[must_use]
     pub fn new(folder: &Path) -> Self {
         std::fs::write(folder.join("wall_clock.c"), include_str!("wall_clock.c"))
-            .and_then(|()| std::fs::write(folder.join("wall_clock.offset"), 0_i64.to_ne_bytes()))
+            .and_then(|()| std::fs::write(folder.join("wall_clock.offset"), [0; 16]))
             .and_then(|()| std::fs::write(folder.join("wall_clock.map"), VDSO_VERSIONS))
             .expect("the temporary directory is writable");
         let compiler = Command::new("cc")
@@ -66,8 +65,19 @@ impl WallClock {
 
     /// Sets the offset from real time, with immediate effect.
     pub fn set_offset(&self, microseconds: i64) {
+        self.write(0, microseconds);
+    }
+
+    /// Stops the clock, or lets it catch up with real time. The offset applies in both cases.
+    pub fn set_stopped(&self, is_stopped: bool) {
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
+        self.write(8, if is_stopped { now.try_into().unwrap_or_default() } else { 0 });
+    }
+
+    fn write(&self, position: u64, number: i64) {
         // Overwrite in place with a single write, because processes have the file mapped.
         let file = OpenOptions::new().write(true).open(self.folder.join("wall_clock.offset"));
-        file.and_then(|mut file| file.write_all(&microseconds.to_ne_bytes())).expect("the clock can be set");
+        file.and_then(|file| file.write_all_at(&number.to_ne_bytes(), position))
+            .expect("the clock can be set");
     }
 }
