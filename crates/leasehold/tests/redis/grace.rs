@@ -131,7 +131,7 @@ fn release_during_the_grace_hands_nothing_off() {
 fn script_judges_reclaims_as_the_engine_does() {
     const SCRIPT: &str = concat!(
         // Each call starts a grace of 1 ms.
-        "local GRACE_MS, CLOCK_KEY = '1', 'leasehold:clock' redis.call('DEL', 'leasehold:grace')\n",
+        "local GRACE_MS, CLOCK_KEY, DATABASE = '1', 'leasehold:clock' redis.call('DEL', 'leasehold:grace')\n",
         include_str!(concat!(env!("OUT_DIR"), "/reclaim.lua")),
     );
     const MODES: [(Mode, &str); 3] = [(Mode::Exclusive, "x"), (Mode::Shared, "s"), (PERMIT, "p1-2")];

@@ -57,7 +57,8 @@ fn uncontended_lock_and_unlock_make_eight_calls_inside_scripts() {
 
 #[test]
 fn late_acquire_has_no_effect_after_a_lost_guard_is_dropped() {
-    let (server, proxy, locks) = proxied();
+    // By default, a guard that has been renewed would outlast the flush.
+    let (server, proxy, locks) = proxied_to(RedisServer::start(), "?grace=off");
     let late = proxy.inject(Fault::HoldRequest, acquires("a"));
     let mutex = locks.mutex("a").ttl(ms(2_000));
     let waiter = thread::spawn(move || lock(&mutex));

@@ -80,6 +80,7 @@ fn majority_eventually_overrides_a_leftover_higher_epoch() {
     // The majority still wins after a reconnect.
     for _ in 0..5 {
         master.cli(&["CLIENT", "KILL", "TYPE", "normal"]);
+        master.cli(&["CLIENT", "KILL", "TYPE", "pubsub"]);
         eventually("locking works again", || {
             let outcome: Result<_, Error> = block_on(locks.mutex("b").ttl(ms(60_000)).try_lock());
             outcome.is_ok_and(|guard| {

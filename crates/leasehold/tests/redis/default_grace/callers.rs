@@ -16,7 +16,7 @@ use super::{disconnect_clients, observer};
 use crate::support::default_grace::{PERMIT, assert_new_client_gets_its_locks, await_refusal};
 use crate::support::faults::{HOUR, Waiter, connect, in_time, lock_soon, ms, proxied_to, unlock, warm_up};
 use crate::support::redis::has_key;
-use crate::support::requests::redis::renews;
+use crate::support::requests::redis::{listens_for_flush, renews};
 
 fn active_client(server: &RedisServer) -> Locks {
     let locks = connect(&server.url());
@@ -147,9 +147,9 @@ fn free_lock_takes_the_same_commands_as_with_grace_off() {
         for mode in [Mode::Exclusive, Mode::Shared, PERMIT] {
             unlock(lock_soon(&locks.mutex("x").mode(mode)));
         }
-        // The arguments after the script's digest and number of keys differ from claim to claim.
-        let shape = |command: Command| (command.args[..3].to_vec(), command.args.len());
-        let commands = proxy.commands().into_iter().filter(|command| !renews("x")(command));
+        // Only one of the scripts checks for a flush. The arguments after the number of keys differ from claim to claim.
+        let shape = |command: Command| (command.name(), command.args[2].clone(), command.args.len());
+        let commands = proxy.commands().into_iter().filter(|it| !renews("x")(it) && !listens_for_flush(it));
         commands.filter(|command| command.name() != "EVAL").map(shape).collect::<Vec<_>>()
     });
     assert_eq!(default.len(), 6);

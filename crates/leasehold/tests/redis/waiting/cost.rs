@@ -9,6 +9,7 @@ use leasehold_chaos::proxy::{Command, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use super::waiting_channels;
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, proxied, queue_len, unlock};
 use crate::support::redis::{multi_thread, store_on};
@@ -158,13 +159,13 @@ fn cancelling_a_thousand_waits_leaves_nothing() {
     eventually("all waiters have joined", || joined.load(Ordering::SeqCst) >= WAITERS);
     assert_eq!(queue_len(&server, "a"), WAITERS);
     assert!(store.remembered() >= WAITERS);
-    assert_eq!(server.cli(&["PUBSUB", "CHANNELS"]).lines().count(), 1);
+    assert_eq!(waiting_channels(&server).lines().count(), 1);
     proxy.forget();
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
     eventually("the queue is empty", || queue_len(&server, "a") == 0);
     drop((mutex, tasks));
     eventually("no state is left", || store.remembered() == 0);
-    eventually("no subscribers are left", || server.cli(&["PUBSUB", "CHANNELS"]).is_empty());
+    eventually("no subscribers are left", || waiting_channels(&server).is_empty());
     let all = proxy.commands().len();
     println!("{WAITERS} waits given up: {all} commands");
     assert!(all <= 150, "{all} commands");

@@ -9,6 +9,7 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use super::waiting_channels;
 use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len, unlock};
 use crate::support::redis::current_thread;
 
@@ -35,7 +36,7 @@ fn live_waiters_behind_many_dead_ones_are_served_promptly_in_order() {
     let (here, there) = (connect(&server.url()), connect(&server.url()));
     let holder = lock(&here.mutex("a"));
     many_join_and_die(&server);
-    eventually("their connection is closed", || server.cli(&["PUBSUB", "CHANNELS"]).is_empty());
+    eventually("their connection is closed", || waiting_channels(&server).is_empty());
     // The second waiter is in the holder's process.
     let waiters =
         [Waiter::start(&there.mutex("a")), Waiter::start(&here.mutex("a")), Waiter::start(&there.mutex("a"))];

@@ -6,6 +6,7 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use super::waiting_channels;
 use crate::support::faults::{
     HOUR, Waiter, assert_no_queue, connect, lock, ms, proxied, proxied_to, queue_len, unlock,
 };
@@ -19,7 +20,11 @@ const FENCE: &str = "leasehold:{a}:fence:a";
 
 /// A holder and two waiters in separate processes, each with a TTL of 9 s.
 fn holder_and_two_waiters(server: &RedisServer) -> (Guard, Waiter, Waiter) {
-    let holder = lock(&connect(&server.url()).mutex("a").ttl(ms(9_000)));
+    holder_with_options_and_two_waiters(server, "")
+}
+
+fn holder_with_options_and_two_waiters(server: &RedisServer, options: &str) -> (Guard, Waiter, Waiter) {
+    let holder = lock(&connect(&(server.url() + options)).mutex("a").ttl(ms(9_000)));
     // Waiters also look at a lock when it is due to expire, which must not stand in for a refresh.
     block_on(holder.extend(HOUR)).unwrap();
     let waiter = || Waiter::start(&connect(&server.url()).mutex("a").ttl(ms(9_000)));
@@ -78,7 +83,8 @@ fn waiter_entry_is_extended_while_it_waits() {
 #[test]
 fn waiters_rejoin_after_flushall() {
     let server = RedisServer::start();
-    let (holder, first, second) = holder_and_two_waiters(&server);
+    // By default, the holder would reclaim its lock.
+    let (holder, first, second) = holder_with_options_and_two_waiters(&server, "?grace=off");
     let token = holder.fencing_token();
     let expiries = Expiries::watch(&server, "a");
     server.cli(&["FLUSHALL"]);
@@ -138,7 +144,7 @@ fn queue_survives_a_restart_with_persistence() {
     let second = Waiter::start(&direct.mutex("a"));
     server.restart();
     eventually("both waiters resubscribe", || {
-        server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 2 && queue_len(&server, "a") == 2
+        waiting_channels(&server).lines().count() == 2 && queue_len(&server, "a") == 2
     });
     assert!(proxy.count(about("a")) > 0);
     assert_ne!(holder.status(), Status::Lost);

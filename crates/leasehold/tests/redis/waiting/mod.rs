@@ -12,3 +12,8 @@ mod processes;
 mod shared_claims;
 mod stalled;
 mod withdrawal;
+
+/// The channels of the processes that wait, one a line. A holder listens on another, for a flush.
+fn waiting_channels(server: &leasehold_chaos::servers::RedisServer) -> String {
+    server.cli(&["PUBSUB", "CHANNELS", "leasehold:push:*"])
+}

@@ -11,6 +11,7 @@ use leasehold_chaos::proxy::{Fault, Proxy, PushFault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use super::waiting_channels;
 use crate::errors::documented_acl;
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{
@@ -31,7 +32,7 @@ fn waiters_keep_their_order_after_a_reconnect() {
     proxy.cut_all();
     proxy.wait_for(1, subscribes);
     proxy.wait_for(1, refreshes("a"));
-    eventually("both processes are subscribed", || server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 2);
+    eventually("both processes are subscribed", || waiting_channels(&server).lines().count() == 2);
     assert_eq!((queue_len(&server, "a"), proxy.count(acquires("a"))), (3, 0), "no waiter had to rejoin");
     serve_in_order(holder, waiters);
     assert_no_queue(&server, "a");
@@ -51,7 +52,7 @@ fn unconfirmed_waiter_keeps_its_place_on_a_new_channel_with_the_documented_permi
     let first = std::thread::spawn(move || Waiter::start(&mutex));
     joined.wait();
     eventually("the claim is queued", || queue_len(&server, "a") == 1);
-    let old_channel = server.cli(&["PUBSUB", "CHANNELS"]);
+    let old_channel = waiting_channels(&server);
     let second = Waiter::start(&direct);
     proxy.cut_all();
     let front = "leasehold:{a}:queue:a";

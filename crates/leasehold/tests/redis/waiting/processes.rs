@@ -7,6 +7,7 @@ use leasehold_chaos::wall_clock::WallClock;
 use pollster::block_on;
 use rustix::process::Signal;
 
+use super::waiting_channels;
 use crate::support::faults::client_process::{self, ClientProcess};
 use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len, unlock};
 use crate::support::redis::PushOnly;
@@ -20,9 +21,7 @@ fn killed_waiter_is_skipped_immediately() {
     first.queue_waiters("a", 30_000, 3, "hold");
     let next = Waiter::start(&locks.mutex("a"));
     first.kill9();
-    eventually("the server notices the disconnect", || {
-        server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 1
-    });
+    eventually("the server notices the disconnect", || waiting_channels(&server).lines().count() == 1);
     unlock(holder);
     let handed_to = block_on(locks.show("a")).unwrap().holder.unwrap().id;
     let guard = next.guard();

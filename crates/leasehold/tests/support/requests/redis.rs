@@ -22,8 +22,9 @@ pub fn refreshes(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy 
     }
 }
 
+/// Matches the subscription of a process that waits.
 pub fn subscribes(command: &Command) -> bool {
-    command.name() == "SUBSCRIBE"
+    command.name() == "SUBSCRIBE" && !listens_for_flush(command)
 }
 
 /// Matches releasing the lock `name` or leaving its queue. Apart from claims and renewals, only these carry a
@@ -41,4 +42,9 @@ pub fn releases(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy +
 /// Matches any command that mentions the lock `name`.
 pub fn about(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
     move |command| command.contains(name)
+}
+
+/// Matches the SUBSCRIBE that follows a client's first renewal, and the UNSUBSCRIBE after its last release.
+pub fn listens_for_flush(command: &Command) -> bool {
+    !command.is_script() && command.contains("leasehold:held:")
 }

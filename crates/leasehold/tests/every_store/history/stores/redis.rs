@@ -118,7 +118,7 @@ pub(super) fn leftovers(server: &RedisServer) -> Vec<String> {
             || key == leasehold_chaos::default_grace::RECORD
             // A cluster's record gets its TTL only when a client has removed the period's times.
             || key.ends_with(":restart") && server.cli(&["-c", "GET", key]).contains(' ')
-            || [":fence:", ":gone:", ":index:", ":restart"].iter().any(|kind| key.contains(kind))
+            || [":fence:", ":gone:", ":index:", ":restart", ":flushed"].iter().any(|kind| key.contains(kind))
                 && server.cli(&["PTTL", key]) != "-1"
     };
     keys.lines().filter(|key| !may_stay(key)).chain(channels.lines()).map(String::from).collect()
