@@ -104,6 +104,42 @@ def test_holders_outlast_a_restart(fresh):
         asyncio.run(hold(locks))
 
 
+def await_flush_listeners(server, count):
+    eventually(lambda: server.client.pubsub_numsub("leasehold:held:0")[0][1] == count)
+
+
+def test_holders_outlast_a_flush(fresh):
+    with pyleasehold.connect(fresh.url) as locks, pyleasehold.connect(fresh.url) as rival:
+        for lock in locks.mutex("x"), locks.semaphore("x", 2):
+            with lock as held:
+                await_flush_listeners(fresh, 1)
+                fresh.client.flushdb()
+                # The holder's renewal begins the period and reclaims in one request, which no delay can split.
+                eventually(lambda: fresh.client.exists("x"))
+                assert rival.mutex("x").try_acquire() is None
+                assert [it.fencing_token for it in rival.mutex("x").holders()] == [held.fencing_token]
+            await_flush_listeners(fresh, 0)
+
+
+def test_call_waits_after_a_flush_only_if_a_holder_listens(fresh, caplog):
+    def warnings():
+        return [it.getMessage() for it in caplog.records if "has been flushed" in it.getMessage()]
+
+    with pyleasehold.connect(fresh.url) as locks:
+        locks.mutex("x").acquire().release()
+        await_flush_listeners(fresh, 0)
+        fresh.client.flushdb()
+        assert FIRST_CALLS["try"](locks) and not fresh.client.exists("leasehold:flushed")
+
+    with pyleasehold.connect(fresh.url) as locks, fresh.client.pubsub() as holder:
+        holder.subscribe("leasehold:held:0")
+        await_flush_listeners(fresh, 1)
+        fresh.client.flushdb()
+        began = time.monotonic()
+        assert FIRST_CALLS["asyncio"](locks) and time.monotonic() - began > 0.49
+    assert len(eventually(warnings)) == 1
+
+
 def begin_period(server, locks, seconds):
     """Lets an active client reconnect in a period of this length."""
     locks.mutex("x").acquire().release()

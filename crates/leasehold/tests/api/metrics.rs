@@ -494,3 +494,29 @@ fn each_default_grace_period_is_counted_and_logged_once() {
     assert_reported(2);
     registry.assert_valid();
 }
+
+#[test]
+#[ignore = "needs redis"]
+fn period_of_a_flush_is_counted_and_logged_once() {
+    isolate!();
+    let (registry, lines) = (install_recorder(), Arc::new(Mutex::new(Vec::new())));
+    let sink = lines.clone();
+    log_to(move |line| sink.lock().unwrap().push(line));
+    let server = RedisServer::start();
+    let rival = connect(&server.url());
+    // With this in place of a holder, the test does not depend on a reclaim within the period.
+    let mut listener = server.connect();
+    listener.call(&["SUBSCRIBE", "leasehold:held:0"]).unwrap();
+    server.cli(&["FLUSHDB"]);
+    for name in ["a", "b"] {
+        unlock(lock_soon(&rival.mutex(name)));
+    }
+
+    let values = registry.values.lock().unwrap();
+    let counts = values.iter().filter(|(series, _)| series.starts_with(observe::GRACE_PERIODS));
+    assert_eq!(counts.map(|(_, count)| count).sum::<f64>(), 1.0);
+    let lines = lines.lock().unwrap();
+    let warnings: Vec<_> = lines.iter().filter(|line| line.contains("grace period")).collect();
+    let is_warning = |line: &str| line.starts_with("WARN") && line.contains("has been flushed");
+    assert!(matches!(warnings[..], [line] if is_warning(line)), "{lines:#?}");
+}

@@ -1,15 +1,17 @@
-//! The default grace period in a planned failover, whose old master keeps running.
+//! The default grace period in a planned failover, whose old master keeps running, and after a flush.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use leasehold::clock;
-use leasehold_chaos::sentinel::Deployment;
+use leasehold_chaos::sentinel::{Deployment, Layout};
 use pollster::block_on;
 
 use crate::support::contest::Contest;
-use crate::support::default_grace::{EVERY_MODE, assert_kept, await_reclaims, hold_all};
-use crate::support::faults::{HOUR, connect, ms};
+use crate::support::default_grace::{
+    EVERY_MODE, assert_flush_is_outlasted, assert_kept, await_reclaims, hold_all,
+};
+use crate::support::faults::{HOUR, connect, lock_soon, ms, unlock};
 
 /// The old master grants locks until its clients hear of the promotion. The new one has none of those.
 #[test]
@@ -41,4 +43,18 @@ fn planned_failover_under_load_keeps_every_holder() {
     assert_kept(&deployment.servers[new].url(), guards);
     contest.wait_for_grants(10);
     contest.stop_and_check();
+}
+
+#[test]
+fn holders_outlast_a_flush_before_and_after_a_failover() {
+    let deployment = Layout::default().own_clocks().start().without_failover();
+    let url = deployment.url();
+    let guards = hold_all(&connect(&url), &EVERY_MODE);
+    assert_flush_is_outlasted(&deployment.servers[deployment.master()], "FLUSHALL", 0, &url, &guards);
+
+    let new = &deployment.servers[deployment.fail_over()];
+    // This outlasts the period of the promotion.
+    unlock(lock_soon(&connect(&url).mutex("other")));
+    assert_flush_is_outlasted(new, "FLUSHDB", 0, &url, &guards);
+    assert_kept(&url, guards);
 }

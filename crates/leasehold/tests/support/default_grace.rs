@@ -2,11 +2,14 @@
 
 use std::sync::mpsc;
 
+use leasehold::store::Store as _;
 use leasehold::{Error, Guard, Locks, Mode, Status, clock};
 use leasehold_chaos::eventually;
+use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use crate::support::faults::{HOUR, connect, in_time, lock_soon, ms, unlock};
+use crate::support::redis_server::{claim, store};
 
 pub(crate) const PERMIT: Mode = Mode::Permit { count: 1, of: 2 };
 pub(crate) const EVERY_MODE: [(&str, Mode); 5] =
@@ -43,6 +46,35 @@ pub(crate) fn assert_kept(url: &str, guards: Vec<Guard>) {
         });
     }
     guards.into_iter().for_each(unlock);
+}
+
+/// The answer to the first claim of a new connection, if a period refuses it. A store does not wait for one.
+pub(crate) fn refusal(url: &str) -> Option<Error> {
+    let claim = claim(clock::claim_id().to_string());
+    let error = block_on(async { store(url).await.unwrap().acquire(&claim).await }).err()?;
+    assert!(error.grace_left().is_some(), "{error}");
+    Some(error)
+}
+
+/// Flushes the database of `url` under the guards, which are of one client, and lets a claim find that out. Asserts
+/// that the claim is refused, and that the holds come back. The server needs its own clock.
+#[track_caller]
+pub(crate) fn assert_flush_is_outlasted(
+    server: &RedisServer,
+    flush: &str,
+    database: u8,
+    url: &str,
+    guards: &[Guard],
+) {
+    server.await_flush_listeners(database, 1);
+    server.stop_clock();
+    let mut admin = server.connect();
+    admin.call(&["SELECT", &database.to_string()]).unwrap();
+    assert_eq!(admin.call(&[flush]).unwrap().to_string(), "OK");
+    let text = refusal(url).expect("the flush begins a period").to_string();
+    assert!(text.contains("has been flushed") && text.contains("grace period of 500ms"), "{text}");
+    await_reclaims(&connect(url), guards);
+    server.resume_clock();
 }
 
 /// Asks for a free lock until a grace period delays the call, and cancels it then. Returns what it was told.

@@ -510,6 +510,36 @@ fn holder_keeps_its_lock_from_the_other_version_through_a_restart() {
     }
 }
 
+/// The release neither listens for a flush nor waits after one, but it respects a lock that has been reclaimed.
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_a_lock_around_a_flush() {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    let server = RedisServer::builder().own_clock().start();
+    let env = TestEnv::with_store(server.url());
+    let [old, new] = [released.as_str(), LEASEHOLD].map(|program| Host { program, env: &env });
+    let job = Running::start(new.job("x"));
+    server.await_flush_listeners(0, 1);
+    server.stop_clock();
+    server.cli(&["FLUSHALL"]);
+    eventually("the lock is reclaimed", || server.cli(&["GET", "x"]).contains(&job.first_line));
+    old.exits(124, "run -n x -- true");
+    let mut waiter = old.job("--verbose x").spawn().unwrap();
+    read_until(&mut waiter, "waiting for x");
+    server.resume_clock();
+    let earlier = finish(job);
+    let mut successor = Running::of(waiter);
+    new.exits(124, "run -n x -- true");
+    assert!(successor.first_line.parse::<u64>().unwrap() > earlier);
+
+    server.await_flush_listeners(0, 0);
+    server.cli(&["FLUSHALL"]);
+    // Its input stays open, so only the loss can end it.
+    let _input = successor.child.stdin.take();
+    successor.exits(123);
+    lock_passes_on(&new, &old);
+}
+
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
 fn upgrades_and_rolls_back_through_restarts() {

@@ -2,6 +2,7 @@
 
 mod callers;
 mod doctor;
+mod flush;
 mod reclaims;
 mod servers;
 

@@ -1,7 +1,6 @@
 //! Which servers have a period, and which users are protected by it.
 
-use leasehold::store::Store as _;
-use leasehold::{Error, ErrorKind};
+use leasehold::ErrorKind;
 use leasehold_chaos::default_grace::RECORD;
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
@@ -9,17 +8,9 @@ use leasehold_chaos::site::Kind;
 use pollster::block_on;
 
 use super::{disconnect_clients, promote};
+use crate::support::default_grace::refusal;
 use crate::support::faults::{HOUR, connect, in_time, lock_soon, ms, unlock};
 use crate::support::redis::{has_key, master_and_replica};
-use crate::support::redis_server::{claim, store};
-
-/// The answer to the first claim of a new connection, if a period refuses it. A store does not wait for one.
-fn refusal(url: &str) -> Option<Error> {
-    let claim = claim(leasehold::clock::claim_id().to_string());
-    let error = block_on(async { store(url).await.unwrap().acquire(&claim).await }).err()?;
-    assert!(error.grace_left().is_some(), "{error}");
-    Some(error)
-}
 
 #[track_caller]
 fn assert_period(url: &str, cause: &str, length: &str) {
