@@ -15,8 +15,8 @@ import redis
 from . import calls, server, texts
 from .calls import Call, Claim, Terms, key
 
-# A multiple of 50, because the server collects garbage after every 50 scripts.
-ROUNDS = 150
+# A multiple of 50, because the server collects garbage after every 50 scripts. With only 150, a result varied by 5 %.
+ROUNDS = 1000
 MAX_GROWTH = 0.25
 # That growth could add up over releases, so the sum of the cases has a fixed limit too. Its unit is the cost of
 # PLAIN_LOCK, because counts of instructions depend on the server's build.
