@@ -1,8 +1,8 @@
 //! The period after a flush. A test that needs it to last stops the server's clock.
 
-use leasehold::admin::Broken;
+use leasehold::admin::{Broken, Record};
 use leasehold::store::{Acquired, Claim, Held, Revoked, Store as _};
-use leasehold::{Guard, Locks, Loss, Record, Status, clock};
+use leasehold::{Guard, Locks, Loss, Status, clock};
 use leasehold_chaos::default_grace::FLUSH_RECORD;
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
@@ -14,7 +14,7 @@ use crate::support::default_grace::{
     EVERY_MODE, assert_flush_is_outlasted, assert_kept, await_reclaims, hold_all, refusal,
 };
 use crate::support::faults::{HOUR, Waiter, connect, in_time, lock_soon, proxied, unlock};
-use crate::support::redis::{CLOCK_KEY, has_key, serve_in_any_order};
+use crate::support::redis::{CLOCK_KEY, has_key, serve_in_any_order, side_key};
 use crate::support::redis_server::{claim, store};
 
 fn with_own_clock() -> RedisServer {
@@ -252,7 +252,7 @@ fn empty_restart_does_not_count_as_a_flush_too() {
 #[test]
 fn user_of_the_manual_needs_no_further_permission() {
     let server = RedisServer::builder().own_clock().rented("lock:").start();
-    let url = server.url() + "?prefix=lock:";
+    let url = server.url();
     let guards = hold_all(&connect(&url), &EVERY_MODE);
     server.await_flush_listeners(0, 1);
     server.cli(&["ACL", "LOG", "RESET"]);
@@ -303,17 +303,35 @@ fn grace_off_neither_listens_nor_waits() {
     }
 }
 
+/// Fills the server to 95 % of its limit, with so many keys that freeing them takes a while.
+fn fill(server: &RedisServer, policy: &str) {
+    server.cli(&["EVAL", "for n = 1, 100000 do redis.call('SET', n, string.rep('x', 300)) end", "0"]);
+    let memory = server.cli(&["INFO", "memory"]);
+    let used: u64 = memory.lines().find_map(|it| it.strip_prefix("used_memory:")?.parse().ok()).unwrap();
+    assert_eq!(server.cli(&["CONFIG", "SET", "maxmemory", &(used / 95 * 100).to_string()]), "OK");
+    assert_eq!(server.cli(&["CONFIG", "SET", "maxmemory-policy", policy]), "OK");
+}
+
+#[test]
+fn flush_is_no_eviction_while_it_still_frees_memory() {
+    let server = RedisServer::start();
+    let _guard = renewed(&server, &connect(&server.url()));
+    fill(&server, "allkeys-lru");
+    let (mut admin, script) = (server.connect(), leasehold::stores::redis::acquire_script());
+    let rival = format!("lh1:{:032}:", 1);
+    admin.call(&["MULTI"]).unwrap();
+    admin.call(&["FLUSHDB", "ASYNC"]).unwrap();
+    admin.call(&["EVAL", script, "2", "x", &side_key("x", "fence"), &rival, "{}", "60000"]).unwrap();
+    let replies = admin.call(&["EXEC"]).unwrap().to_string();
+    assert!(replies.contains("FLUSHED"), "{replies}");
+}
+
 #[test]
 fn full_server_that_evicts_any_key_has_no_period() {
     for (policy, has_period) in [("allkeys-lru", false), ("volatile-lru", true)] {
         let server = with_own_clock();
         let guard = renewed(&server, &connect(&server.url()));
-        server.cli(&["SETRANGE", "cache", "50000000", "x"]);
-        let memory = server.cli(&["INFO", "memory"]);
-        let used: u64 = memory.lines().find_map(|it| it.strip_prefix("used_memory:")?.parse().ok()).unwrap();
-        let limit = (used / 95 * 100).to_string();
-        assert_eq!(server.cli(&["CONFIG", "SET", "maxmemory", &limit]), "OK");
-        assert_eq!(server.cli(&["CONFIG", "SET", "maxmemory-policy", policy]), "OK");
+        fill(&server, policy);
         server.stop_clock();
         server.cli(&["DEL", CLOCK_KEY]);
         assert_eq!(refusal(&server.url()).is_some(), has_period, "{policy}");
