@@ -168,7 +168,8 @@ fn runner_counts_the_starts_that_the_store_has_lost() {
     let runner = Runner::start(env, 0);
     for starts in 1..=3 {
         eventually("the job starts", || marks(env, "start").len() >= starts);
-        calendar.server.ask(&["FLUSHALL"]);
+        // With the clock key, the runner takes this for a deletion, and does not reclaim its lock.
+        calendar.server.ask(&["EVAL", "redis.call('FLUSHALL') redis.call('SET', 'leasehold:clock', 0)", "0"]);
     }
     runner.awaits("times without a result");
     assert_eq!(job(env, "a")["trouble"], true);

@@ -10,6 +10,8 @@ use std::task::{Context, Wake, Waker};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use leasehold::store::{Claim, Held, Store as _};
+use leasehold::stores::redis::RedisStore;
 use leasehold::{Guard, Locks, Mutex, Released, clock};
 use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::servers::RedisServer;
@@ -63,7 +65,13 @@ pub fn connect(url: &str) -> Locks {
 /// Loads the scripts, so that a fault hits the intended command and not an attempt that gets NOSCRIPT.
 pub fn warm_up(locks: &Locks) {
     let guard = lock(&locks.mutex("warm-up"));
-    block_on(guard.extend(ms(60_000))).unwrap();
+    if let Some(store) = locks.store::<RedisStore>() {
+        // After `extend`, the client would listen for a flush, and a test would count its late UNSUBSCRIBE.
+        let claim = Claim::new(guard.name().clone(), guard.claim_id(), ms(60_000));
+        let _ = block_on(store.renew(&[Held::unanswered(&claim)])).pop().unwrap().unwrap();
+    } else {
+        block_on(guard.extend(ms(60_000))).unwrap();
+    }
     block_on(guard.unlock()).unwrap();
 }
 
