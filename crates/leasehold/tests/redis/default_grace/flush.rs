@@ -98,6 +98,18 @@ fn holder_needs_no_rival_to_keep_its_lock() {
 }
 
 #[test]
+fn only_a_large_step_back_of_the_clock_ends_the_period() {
+    let server = with_own_clock();
+    let _guard = renewed(&server, &connect(&server.url()));
+    server.stop_clock();
+    server.cli(&["FLUSHDB"]);
+    for (offset, is_running) in [(0, true), (-100_000, true), (-60_000_000, false)] {
+        server.set_clock_offset(offset);
+        assert_eq!(refusal(&server.url()).is_some(), is_running, "{offset}");
+    }
+}
+
+#[test]
 fn waiters_stay_behind_the_holder() {
     let server = with_own_clock();
     let guards = [renewed(&server, &connect(&server.url()))];
