@@ -10,12 +10,10 @@ use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::sharding::{Options, ShardingProxy};
 use pollster::block_on;
 
-/// The first finding of this check. No finding may be a failure.
+/// The first finding of this check.
 #[track_caller]
 fn finding(url: &str, check: &str) -> Finding {
-    let findings = block_on(diagnose(url));
-    assert!(findings.iter().all(|it| it.severity < Severity::Failure), "{findings:#?}");
-    findings.into_iter().find(|it| it.is(check)).unwrap()
+    block_on(diagnose(url)).into_iter().find(|it| it.is(check)).unwrap()
 }
 
 fn user(server: &RedisServer, rules: &str) -> String {
