@@ -14,4 +14,5 @@ mod postgres_failover;
 mod reach;
 mod recovery;
 mod redis_addresses;
+mod redis_successors;
 mod sites;
