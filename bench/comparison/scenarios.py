@@ -27,7 +27,7 @@ from .install import TARGET
 from .processes import TIMEOUT, BenchError, output, wait_until_idle
 from .results import CYCLES, RELATIVE_TIME
 from .run import WARM_UP_SECONDS, Measurement, Run
-from .servers import Consul, DelayedRedis, Etcd, Postgres, Redis
+from .servers import Consul, DelayedRedis, Etcd, Postgres, Redis, with_replicas
 
 # Python needs a thread for each waiter and for each renewed lock.
 MAX_THREADS = 1000
@@ -51,8 +51,9 @@ def free(
     nodes: int = 1,
     fresh: bool = False,
     delay: float = 0,
+    has_replica: bool = False,
 ) -> None:
-    servers = run.redis(nodes, delay)
+    servers = [with_replicas(run.folder, run.stack, 1)] if has_replica else run.redis(nodes, delay)
     clients = {name: run.clients(name, servers, variant=variant) for name in run.names}
     for group in clients.values():
         measure.warm_up(group)
@@ -294,6 +295,14 @@ SCENARIOS = {
         0.1,
     ),
     "fresh": Scenario("New names", "workers", partial(free, workers=(1, 64), fresh=True), RUST, 17, 0.1),
+    "replicated": Scenario(
+        "Free locks on a master with a replica",
+        "workers",
+        partial(free, workers=(1, 64), has_replica=True),
+        TOKENS,
+        41,
+        0.15,
+    ),
     "memory": Scenario("Redis memory for new names", "names", memory, RUST, 1, 1),
     "current-thread": Scenario("Current-thread runtime", "workers", current_thread, RUST, 21, 0.1),
     "blocking": Scenario("Blocking API", "threads", partial(free, variant=":blocking"), BLOCKING, 21, 0.1),

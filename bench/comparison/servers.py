@@ -162,12 +162,18 @@ def with_own_folder(folder: Path, stack: ExitStack, *settings: str) -> Redis:
     return stack.enter_context(Redis(own, "--repl-diskless-sync-delay", "0", *settings))
 
 
+def with_replicas(folder: Path, stack: ExitStack, count: int) -> Redis:
+    """Starts a master and its replicas. Returns the master."""
+    master = with_own_folder(folder, stack)
+    for _ in range(count):
+        with_own_folder(folder, stack, "--replicaof", HOST, master.port)
+    master.wait_for("state=online", count, "INFO")
+    return master
+
+
 def sentinels(folder: Path, stack: ExitStack) -> tuple[list[Redis], str]:
     """Starts a master with two replicas and three sentinels. Returns the master and the URL."""
-    master = with_own_folder(folder, stack)
-    for _ in range(2):
-        with_own_folder(folder, stack, "--replicaof", HOST, master.port)
-    master.wait_for("state=online", 2, "INFO")
+    master = with_replicas(folder, stack, 2)
     three = [stack.enter_context(Sentinel(folder, master)) for _ in range(3)]
     for sentinel in three:
         sentinel.wait_for("slaves=2,sentinels=3", 1, "INFO")
