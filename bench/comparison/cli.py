@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from subprocess import SubprocessError
 
-from . import install, overload, plots, tables
+from . import faults, install, overload, plots, tables
 from .clients import LIBRARIES, library_of
 from .processes import BenchError, output
 from .results import Results
@@ -120,6 +120,7 @@ def parse() -> tuple[argparse.Namespace, Plan]:
         help="in rush (%(default)s)",
     )
     add("--no-variants", action="store_true", help="in rush: only Leasehold's default options")
+    add("--faults", default=",".join(faults.FAULTS), metavar="FAULT,...", help="in faults (%(default)s)")
     add("--url-options", default="", metavar="A=B", help="appended to Leasehold's Redis URLs")
     add("--leasehold", type=Path, metavar="PATH", help="use this command instead of building it")
     add("--wheel", type=Path, metavar="PATH", help="use this Python package instead of building it")
@@ -129,12 +130,18 @@ def parse() -> tuple[argparse.Namespace, Plan]:
     options = parser.parse_args()
     only = options.only.split(",")
     options.grid = Grid(
-        options.locks.split(","), options.processes, options.loads, options.rates, not options.no_variants
+        options.locks.split(","),
+        options.processes,
+        options.loads,
+        options.rates,
+        not options.no_variants,
+        options.faults.split(","),
     )
     for given, known in (
         (options.scenarios, list(SCENARIOS)),
         (only, CLIENTS),
         (options.grid.locks, list(overload.PERMITS)),
+        (options.grid.faults, list(faults.FAULTS)),
     ):
         if unknown := [name for name in given if name not in known]:
             parser.error(f"{unknown[0]!r} is not one of {', '.join(known)}")

@@ -20,13 +20,27 @@ CLIENTS = ("leasehold", "redisson", "redsync", "redis-py", "rslock")
 OVERLAP, HELD, KEPT, OUTAGE = "overlap s", "held at the fault", "kept the lock", "added outage s"
 RESTART, SNAPSHOT = "restart without data", "restart from an old snapshot"
 LAG, PARTITION, FROZEN = "lagging replica promoted", "master partitioned", "holder frozen"
+FLUSH, MOVED = "flush", "name moved"
+# The words of `--faults`.
+FAULTS = {
+    "restart": RESTART,
+    "snapshot": SNAPSHOT,
+    "lag": LAG,
+    "partition": PARTITION,
+    "flush": FLUSH,
+    "moved": MOVED,
+    "frozen": FROZEN,
+}
 TTL = 30
 # For how many seconds a trial goes on once the store works again, or the holder has resumed.
-SPANS = {RESTART: 10, SNAPSHOT: 10, LAG: 12, PARTITION: TTL, FROZEN: 1}
+SPANS = {RESTART: 10, SNAPSHOT: 10, LAG: 12, PARTITION: TTL, FLUSH: 10, MOVED: TTL + 5, FROZEN: 1}
 # Seconds between two attempts to lock, and between two looks at a Leasehold guard, which send no request.
 POLL_INTERVAL = 0.1
 # Seconds between a peer's renewals. This is Leasehold's own interval.
 RENEWAL_INTERVAL = TTL / 10
+# The range of seconds from the holders' locks to the fault. Leasehold does not protect a lock from a flush before its
+# first renewal, which comes within 1.5 s.
+DELAYS = dict.fromkeys(SPANS, (1, 1 + RENEWAL_INTERVAL)) | {LAG: (1, 2), FLUSH: (2, 2 + RENEWAL_INTERVAL)}
 PARALLEL_TRIALS = 8
 # Starting the clients is the only heavy work. One trial does it at a time, so as not to starve the others.
 STARTING = threading.Lock()
@@ -90,13 +104,14 @@ class Trial:
         *self.hosts, self.near, self.far = network.hosts(5, stack)
         # The servers that the fault hits.
         self.victims: list[sites.Node] = []
+        self.named = sites.NamedMaster(self.hosts, stack) if fault == MOVED else None
         # The URLs of each row, and its recovery unless the store goes on working.
         self.stores: dict[str, tuple[list[str], Recovery | None]] = dict.fromkeys(
             (name for name in names if name == library_of(name)), self.redis()
         )
-        if "redsync" in names:
+        if "redsync" in names and fault != MOVED:
             self.add_redlock()
-        if "leasehold" in names:
+        if "leasehold" in names and fault not in (FLUSH, MOVED):
             self.stores["leasehold, PostgreSQL"] = self.postgres(template)
         # The clients of each row's holder and rival.
         sides = {row: (row.partition(",")[0],) * 2 for row in self.stores}
@@ -105,13 +120,17 @@ class Trial:
                 for side, pair in ("holder", (earlier, "leasehold")), ("rival", ("leasehold", earlier)):
                     mixed = f"{row}, {side} {earlier}"
                     sides[mixed], self.stores[mixed] = pair, self.stores[row]
+        self.sides = sides
         with STARTING:
             self.holders = {row: self.player(row, holder, self.near) for row, (holder, _) in sides.items()}
-            self.rivals = {row: self.player(row, rival, self.far) for row, (_, rival) in sides.items()}
+            # A rival that had connected before the move would stay with the holder on the old master.
+            self.rivals = {} if self.named else self.start_rivals()
             for player in (*self.holders.values(), *self.rivals.values()):
                 player.warm_up()
 
     def redis(self) -> tuple[list[str], Recovery]:
+        if self.named:
+            return [self.named.url], self.named.replica.recover
         if not self.has_failover:
             server = sites.Redis(self.hosts[0], 6379, self.stack)
             self.victims.append(server)
@@ -124,7 +143,7 @@ class Trial:
         nodes = [sites.Redis(host, 6380, self.stack) for host in self.hosts]
         self.victims.append(nodes[0])
         self.stores["redsync, Redlock"] = [node.url for node in nodes], None
-        if self.fault in (RESTART, SNAPSHOT):
+        if self.fault in (RESTART, SNAPSHOT, FLUSH):
             nodes = [sites.Redis(host, 6381, self.stack) for host in self.hosts]
             self.victims += nodes
             self.stores["redsync, Redlock, all nodes hit"] = [node.url for node in nodes], nodes[1].recover
@@ -138,9 +157,13 @@ class Trial:
         return [f"postgres://bench@{primary.host.address},{standby.host.address}/postgres"], standby.promote
 
     def player(self, row: str, name: str, host: network.Host) -> Player:
-        client = Client(name, self.stores[row][0], TTL, ":faults", host.command())
+        wrapper = host.command(*self.named.name.resolver()) if self.named else host.command()
+        client = Client(name, self.stores[row][0], TTL, ":faults", wrapper)
         interval = 0 if library_of(name) == "leasehold" else RENEWAL_INTERVAL
         return Player(self.stack.enter_context(client), row.replace(", ", "-").replace(" ", "-"), interval)
+
+    def start_rivals(self) -> dict[str, Player]:
+        return {row: self.player(row, rival, self.far) for row, (_, rival) in self.sides.items()}
 
     def prepare(self) -> None:
         """Makes the snapshot or the replicas miss the holders' locks."""
@@ -156,6 +179,13 @@ class Trial:
         elif self.fault == FROZEN:
             for holder in self.holders.values():
                 frozen.enter_context(holder.client.frozen())
+        elif self.fault == FLUSH:
+            for node in self.victims:
+                assert isinstance(node, sites.Redis)
+                node.call("FLUSHDB")
+        elif self.named:
+            self.named.move()
+            self.rivals = self.start_rivals()
         else:
             for node in self.victims:
                 node.crash()
@@ -163,7 +193,7 @@ class Trial:
     def repair(self) -> None:
         if self.fault == FROZEN:
             time.sleep(TTL + 3)
-        elif not self.has_failover:
+        elif self.fault in (RESTART, SNAPSHOT):
             time.sleep(1)
             for node in self.victims:
                 node.start()
@@ -177,7 +207,7 @@ class Trial:
             # A library may refuse a lock that the replicas lack.
             for holder in self.holders.values() if self.fault != LAG else []:
                 sites.until(f"{holder.name} has its lock", holder.has_lock.is_set)
-            time.sleep(random.uniform(1, 2 if self.fault == LAG else 1 + RENEWAL_INTERVAL))
+            time.sleep(random.uniform(*DELAYS[self.fault]))
             with ExitStack() as frozen:
                 fault = time.monotonic()
                 self.strike(frozen)
@@ -206,7 +236,7 @@ def compare(run: Run) -> None:
         with ExitStack() as stack:
             return Trial(fault, run.names, template, stack).run()
 
-    faults = [*SPANS] * run.rounds
+    faults = [FAULTS[word] for word in run.grid.faults] * run.rounds
     with ThreadPoolExecutor(PARALLEL_TRIALS) as pool:
         # After a failure, `map` cancels the trials that have not begun.
         for fault, rows in zip(faults, pool.map(trial, faults), strict=True):

@@ -1,6 +1,8 @@
 """Hosts on an isolated network. They are namespaces, which need no privileges and have no route to anything else."""
 
 import itertools
+import sys
+import tempfile
 from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
@@ -42,6 +44,32 @@ def hosts(count: int, stack: ExitStack) -> list[Host]:
         )
         host.ip(f"address add {host.address}/24 dev eth0", "link set dev eth0 up", "link set dev lo up")
     return started
+
+
+class Name:
+    """A host name that can move. Its DNS server runs on `host`."""
+
+    TEXT = "redis.bench.test"
+
+    def __init__(self, host: Host, target: Host, stack: ExitStack) -> None:
+        self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        (self.folder / "resolv.conf").write_text(f"nameserver {host.address}\n")
+        self.point_to(target)
+        program = Path(__file__).with_name("name_server.py")
+        command = host.command(sys.executable, "-I", program, host.address, self.folder / "address")
+        server = stack.enter_context(Process(command, piped=True))
+        assert server.child.stdout
+        if not server.child.stdout.readline():
+            raise server.error("did not start")
+
+    def point_to(self, target: Host) -> None:
+        (self.folder / "next").write_text(target.address)
+        (self.folder / "next").replace(self.folder / "address")
+
+    def resolver(self) -> Command:
+        """Makes a program on a host ask this DNS server. No other process sees the mount."""
+        script = 'mount --bind "$0" /etc/resolv.conf && exec "$@"'
+        return ["unshare", "--mount", "sh", "-c", script, self.folder / "resolv.conf"]
 
 
 def cut(side: Iterable[Host], others: Iterable[Host]) -> None:

@@ -18,13 +18,14 @@ Measurement = Callable[[float], Metrics]
 
 @dataclass(frozen=True)
 class Grid:
-    """The cases of the open loops."""
+    """The cases of the open loops, and of `faults`."""
 
     locks: list[str]
     processes: list[int]
     loads: list[float]
     rates: list[int]
     has_variants: bool
+    faults: list[str]
 
 
 @dataclass

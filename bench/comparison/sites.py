@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from .network import Host
+from .network import Host, Name
 from .processes import TIMEOUT, BenchError, Command, Process, output
 
 # Sentinel's `down-after-milliseconds`, and the time after which PostgreSQL's standby is promoted.
@@ -93,6 +93,22 @@ class Redis(Node):
 
     def back_up(self) -> None:
         self.call("SAVE")
+
+
+class NamedMaster:
+    """The hosts have a master, its replica, and the DNS server for the master's name."""
+
+    def __init__(self, hosts: list[Host], stack: ExitStack) -> None:
+        master = Redis(hosts[0], 6379, stack)
+        self.replica = Redis(hosts[1], 6379, stack, f"replicaof {hosts[0].address} 6379")
+        until("the replica is online", lambda: "state=online" in master.call("INFO"))
+        self.name = Name(hosts[2], hosts[0], stack)
+        self.url = f"redis://{Name.TEXT}:6379"
+
+    def move(self) -> None:
+        """The old master keeps its connections, and still accepts writes."""
+        self.replica.call("REPLICAOF", "NO", "ONE")
+        self.name.point_to(self.replica.host)
 
 
 class Sentinel:
