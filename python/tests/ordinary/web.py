@@ -121,5 +121,6 @@ class Shop(Site):
     def wrong_rows(self, calls):
         rows = Counter(self.payment.format(it) for [it] in self.database.execute("SELECT * FROM payments"))
         asked, paid = {it["path"] for it in calls}, {it["path"] for it in calls if not it["error"]}
-        repeated, missing = sum(rows[it] > 1 for it in asked), len(paid - set(rows))
+        protected = asked - {it["path"] for it in calls if self.store.was_flushed_during(it)}
+        repeated, missing = sum(rows[it] > 1 for it in protected), len(paid - set(rows))
         return Counter({"orders paid twice": repeated, "payments without a row": missing})

@@ -135,7 +135,7 @@ class Worker:
         wait_for(later)
         if self.is_broker_shared:
             # A worker that loses its broker drops the messages that it has fetched, and Celery takes an hour to
-            # deliver them again. They have not reached a lock yet.
+            # deliver them again. A flush erases the queued ones. Neither kind has reached a lock yet.
             for number in backlog - numbers_in(BEGUN):
                 self.producer["app"].send_task("shop.pay", [number])
         wait_for(backlog)
@@ -143,8 +143,10 @@ class Worker:
         attempts = recorded(ATTEMPTS)[self.seen :]
         self.seen += len(attempts)
         written = Counter(it["number"] for it in recorded(ROWS))
-        rows = [written[number] for number in backlog | later]
-        faults = Counter({"tasks lost": rows.count(0), "rows repeated": sum(it > 1 for it in rows)})
+        sent = backlog | later
+        protected = sent - {it["number"] for it in attempts if self.store.was_flushed_during(it)}
+        lost, repeated = sum(not written[it] for it in sent), sum(written[it] > 1 for it in protected)
+        faults = Counter({"tasks lost": lost, "rows repeated": repeated})
         return faults + failures(self.store, attempts)
 
 

@@ -35,18 +35,27 @@ def test_cron(store, start):
         return [start(*command(store.url, "cron", "crontab"), stdout=None) for _ in range(2)]
 
     def deploy():
-        for runner in runners:
+        # A second signal to an older runner would stop its job.
+        for runner in runners[-2:]:
             runner.terminate()
         runners.extend(launch())
 
-    def states(job):
+    def states(job, since):
         history = printed(*command(store.url, "jobs", "history", "--json", job))
-        return Counter(json.loads(line)["state"] for line in history)
+        return Counter(
+            it["state"] for it in map(json.loads, history) if it["started_unix_ms"] >= since * 1000
+        )
 
     Path("crontab").write_text(CRONTAB)
     Path("runs").touch()
     runners = launch()
     eventually(lambda: ticks("backup"), 2 * TIMEOUT)
+    # The deploy that clears the cache comes early in its minute. The flush erases the schedules, so new runners
+    # would not catch up on a tick that they had just missed.
+    store.wait_until_protected("backup")
+    store.flush()
+    assert not store.grants("backup"), "a rival got the backup's lock"
+    deploy()
     for event in deploy, store.restart, store.fail_over:
         tick = ticks("backup")[-1]
         next_tick = datetime.fromisoformat(tick).timestamp() + 60
@@ -58,11 +67,14 @@ def test_cron(store, start):
     for runner in runners:
         runner.terminate()
     Path(f"end-{ticks('backup')[-1]}").touch()
-    assert [runner.wait(TIMEOUT) for runner in runners] == [0] * 4
+    assert [runner.wait(TIMEOUT) for runner in runners] == [0] * 6
 
-    first = datetime.fromisoformat(ticks("backup")[0])
-    for job in JOBS:
-        minutes = [(datetime.fromisoformat(tick) - first).total_seconds() / 60 for tick in ticks(job)]
-        # If the runners start at the turn of a minute, the jobs' first ticks can differ.
-        assert minutes in ([-1, 0, 1, 2, 3], [0, 1, 2, 3], [1, 2, 3]), f"{job} must run once at each tick"
-        assert states(job) == {"succeeded": len(minutes)}, job
+    first = datetime.fromisoformat(ticks("backup")[0]).timestamp()
+    minutes = {
+        job: [(datetime.fromisoformat(tick).timestamp() - first) / 60 for tick in ticks(job)] for job in JOBS
+    }
+    assert minutes["backup"] == [0, 1, 2, 3]
+    assert states("backup", since=0) == {"succeeded": 4}
+    # The flush has erased the record of the earlier reports, so they may have run again.
+    assert [it for it in minutes["report"] if it > 0] == [1, 2, 3]
+    assert states("report", since=first + 60) == {"succeeded": 3}
