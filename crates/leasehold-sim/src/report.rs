@@ -23,6 +23,8 @@ pub enum Violation {
     TokenOrder,
     /// A guard was not told of its loss in time.
     LateLoss,
+    /// A hold that was deleted or revoked has been reclaimed.
+    UndoneLoss,
     /// A waiter was overtaken.
     Order,
     /// A server keeps a hold or a waiter that nobody wants.
@@ -70,6 +72,8 @@ pub struct Report {
     pub grants_after_grace: u64,
     /// The holds that were reclaimed in a default grace period.
     pub default_reclaims: u64,
+    /// Those that the checks required back after a flush.
+    pub flushes_survived: u64,
     /// How often each rare branch was taken.
     pub branches: BTreeMap<Branch, u64>,
     /// When servers lost data.

@@ -155,6 +155,14 @@ pub(super) fn client_hindrances(process: Machine, from: Duration, to: Duration) 
     })
 }
 
+/// Whether a process has had none of the [`hindrances`] since this time, except pauses of at most this much in all.
+pub(super) fn is_left_alone(process: Machine, node: usize, since: Duration, pauses: Duration) -> bool {
+    let all = hindrances(process, node, since, elapsed());
+    let own_pauses =
+        periods_of(since, elapsed(), |it| it.machine == process && it.kind == Trouble::Standstill);
+    all == own_pauses && all.iter().map(|(from, to)| to.saturating_sub(*from)).sum::<Duration>() <= pauses
+}
+
 fn periods_of(from: Duration, to: Duration, counts: impl Fn(&Episode) -> bool) -> Vec<(Duration, Duration)> {
     EPISODES.with_borrow(|all| {
         let during = all.iter().filter(|it| it.nodes.is_empty() && it.to >= from && it.from <= to);

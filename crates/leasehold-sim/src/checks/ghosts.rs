@@ -11,7 +11,7 @@ use leasehold::FencingToken;
 use leasehold::store::{ClaimId, Held, Name};
 
 use super::claims::{Stem, claims_on, stem};
-use super::{forgotten, handles, names, reclaims};
+use super::{flushes, forgotten, handles, names, reclaims};
 use crate::backend::{Hold, backends};
 use crate::host::origin;
 use crate::machine::{Machine, elapsed};
@@ -122,6 +122,7 @@ pub fn reclaiming<T>(process: Machine, request: impl FnOnce() -> T) -> T {
     for (node, name, hold) in reclaimed {
         let replaced = lost_of(before.clone()).into_iter().filter(|it| (it.0, &it.1) == (node, &name));
         let is_new = !before.iter().any(|it| (it.0, it.2.id) == (node, hold.id));
+        flushes::check_return(hold.id);
         excuse_batch_mates(node, &name, hold.id);
         if plan().grace.is_none() {
             for (_, _, victim) in

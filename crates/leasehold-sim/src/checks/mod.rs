@@ -5,6 +5,7 @@
 mod beliefs;
 mod causes;
 mod claims;
+mod flushes;
 mod forgotten;
 mod ghosts;
 mod grace;
@@ -29,6 +30,7 @@ pub(crate) use causes::{
 pub use causes::{check_claim_error, troubled_by};
 pub use claims::claims_on;
 pub(crate) use claims::was_told_of_loss;
+pub(crate) use flushes::{ending_holds, flush_reported, flushing, losing_subscriptions};
 pub(crate) use forgotten::cannot_reclaim;
 pub(crate) use ghosts::{aiming_at, is_broken, ousting};
 pub use ghosts::{done_breaking, losing_holds, reclaiming};
@@ -51,6 +53,7 @@ pub(crate) fn reset() {
     beliefs::reset();
     causes::reset();
     claims::reset();
+    flushes::reset();
     forgotten::reset();
     ghosts::reset();
     grace::reset();

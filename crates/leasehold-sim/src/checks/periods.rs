@@ -7,7 +7,7 @@ use std::time::Duration;
 use leasehold::Error;
 
 use super::causes::hindrances;
-use super::{grace, reclaims};
+use super::{flushes, grace, reclaims};
 use crate::backend::backends;
 use crate::machine::{Machine, elapsed};
 use crate::network;
@@ -59,6 +59,12 @@ pub(super) struct Incarnation {
 }
 
 impl Incarnation {
+    /// Stands for a server from its flush on. Such a period has no start that a holder could miss.
+    pub(super) fn after_flush(server: Machine) -> Self {
+        let (start, record) = (Start::Empty, Record::Settled);
+        Self { server, start, began: elapsed(), was_announced: true, period: None, record }
+    }
+
     /// The least and the greatest length of its period.
     fn lengths(&self) -> (Duration, Duration) {
         match self.start {
@@ -90,12 +96,17 @@ pub(super) fn reset() {
 }
 
 /// Allows for rounding and for the drift of clocks.
-fn margin(span: Duration) -> Duration {
+pub(super) fn margin(span: Duration) -> Duration {
     span / 100 + ms(2)
 }
 
 /// Announces that a server owes a period. If it loses holds in the same instant, their guards must get them back.
 pub fn new_incarnation(server: Machine, start: Start) {
+    flushes::starting(server);
+    owe_period(server, start);
+}
+
+fn owe_period(server: Machine, start: Start) {
     let (former, was_announced) =
         if let Start::Promotion(old) = start { (old, network::is_down(old)) } else { (server, true) };
     let new =
@@ -129,7 +140,7 @@ pub(crate) fn marker_cached(server: Machine) {
 
 /// Admits another period, because a server has lost its scripts as well as its record.
 pub(crate) fn losing_all_traces(server: Machine, start: Start) {
-    new_incarnation(server, start);
+    owe_period(server, start);
     update(server, |it| it.record = Record::Erased);
 }
 
@@ -155,18 +166,23 @@ pub(crate) fn period_reported(server: Machine, left: Duration) {
             format!("the grace period of {server:?} lasts from {first:?} to {end:?}"),
         );
     }
-    // Clients that arrive late resume late, by up to a third of the length.
+    admit_waits(server, end, most);
+    flushes::admit_returns();
+    reclaims::period_runs(incarnation);
+}
+
+/// Admits that clients wait for a period of this length and end. Late ones resume late, by up to a third of it.
+pub(super) fn admit_waits(server: Machine, end: Duration, length: Duration) {
     STATE.with_borrow_mut(|state| {
         let waits_end = state.waits_end.entry(server).or_default();
-        *waits_end = (end + most / 3 + margin(most)).max(*waits_end);
+        *waits_end = (end + length / 3 + margin(length)).max(*waits_end);
     });
-    reclaims::period_runs(incarnation);
 }
 
 /// Checks a request of `client` that lets a server grant a lock.
 pub(crate) fn claim_arrives(server: Machine, client: Machine) {
     if setting_of(client) != Setting::Default {
-        return;
+        return reclaims::ignoring_flush(server);
     }
     let incarnation = update(server, |it| *it);
     let Some(incarnation) = incarnation.filter(|it| it.record != Record::Erased) else { return };

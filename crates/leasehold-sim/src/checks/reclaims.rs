@@ -1,7 +1,7 @@
 //! The ghosts that excuse nothing, because the default grace period protects their holders.
 //!
 //! Those are the holds of default clients' guards that a restart or a promotion has lost, provided that the holder
-//! has had time to reach the new server during its period.
+//! has had time to reach the new server during its period. So are those that a flush has lost, if their holders listen.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,13 +12,13 @@ use leasehold::store::{ClaimId, Name};
 use super::causes::{client_hindrances, hindrances};
 use super::claims::{Stem, stem, submission};
 use super::periods::{Incarnation, Start};
-use super::{ghosts, tokens};
+use super::{flushes, ghosts, tokens};
 use crate::backend::{Hold, backends};
 use crate::host::origin;
 use crate::machine::{Machine, elapsed};
 use crate::plan::{Setting, plan, setting_of};
 use crate::random::{ms, secs};
-use crate::report::{Violation, fail, short};
+use crate::report::{self, Violation, fail, short};
 use crate::trace;
 
 /// A holder asks at least every 3 s, and waits 2 s for an answer.
@@ -38,6 +38,8 @@ struct Loss {
     is_silent: bool,
     /// Whether that server has had another holder, for whose sake it may refuse the reclaim.
     has_rival: bool,
+    /// If it was lost in a flush: since when its holder has been listening for one.
+    listening: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -46,6 +48,8 @@ struct State {
     losses: BTreeMap<(Stem, usize), Loss>,
     /// The latest restart or promotion, unless something else has happened to a server since.
     change: Option<Incarnation>,
+    /// Whether that stands for a flush.
+    is_flush: bool,
     /// The claims that have a guard.
     guarded: BTreeSet<Stem>,
     /// The claims that have met an event against which the period does not protect.
@@ -76,11 +80,30 @@ fn expose_if(condition: impl Fn(&Loss) -> bool) {
     losses.iter().filter(|loss| condition(loss)).for_each(|loss| expose(loss.id));
 }
 
-/// Admits that the holds which a server has yet to take back may be given away: it is flushed, their slot moves, or a
-/// client has missed its promotion.
+/// Admits that the holds which a server has yet to take back may be given away: their slot moves, or a client has
+/// missed its promotion.
 pub(crate) fn exposing_holds_of(server: Machine) {
     STATE.with_borrow_mut(|state| state.change = None);
     expose_if(|loss| loss.heir.server == server);
+}
+
+/// Takes note of a flush. A hold that has yet to be reclaimed stays protected only if its holder is listening.
+pub(super) fn flushing(server: Machine) {
+    let heir = Incarnation::after_flush(server);
+    let losses = STATE.with_borrow(|state| state.losses.clone());
+    for (key, loss) in losses.into_iter().filter(|(_, loss)| loss.heir.server == server) {
+        let listening = flushes::listening_since(loss.id).filter(|_| loss.has_had_time(key.1));
+        if listening.is_none() {
+            expose(loss.id);
+        }
+        STATE.with_borrow_mut(|state| state.losses.insert(key, Loss { heir, listening, ..loss }));
+    }
+    STATE.with_borrow_mut(|state| (state.change, state.is_flush) = (Some(heir), true));
+}
+
+/// Admits that the claim of a client without the default period may wipe out the sign of a flush.
+pub(super) fn ignoring_flush(server: Machine) {
+    expose_if(|loss| loss.heir.server == server && loss.listening.is_some());
 }
 
 /// Admits that a master which has been replaced has answered a process, and so keeps it from the new one.
@@ -94,14 +117,15 @@ pub(crate) fn misleading(client: Machine) {
 pub(super) fn succeed(former: Machine, heir: Incarnation) {
     let losses = STATE.with_borrow(|state| state.losses.clone());
     for (&(_, node), loss) in losses.iter().filter(|(_, loss)| loss.heir.server == former) {
-        if loss.heir.is_over() && !loss.has_had_time(node) {
+        if (loss.heir.is_over() || loss.listening.is_some()) && !loss.has_had_time(node) {
             expose(loss.id);
         }
     }
     STATE.with_borrow_mut(|state| {
-        state.change = Some(heir);
+        (state.change, state.is_flush) = (Some(heir), false);
         for loss in state.losses.values_mut().filter(|loss| loss.heir.server == former) {
             (loss.heir, loss.is_silent) = (heir, loss.is_silent || !heir.was_announced);
+            loss.listening = None;
         }
     });
 }
@@ -109,27 +133,35 @@ pub(super) fn succeed(former: Machine, heir: Incarnation) {
 pub(super) fn period_runs(incarnation: Incarnation) {
     STATE.with_borrow_mut(|state| {
         let concerned = state.losses.values_mut().filter(|loss| loss.heir.server == incarnation.server);
-        concerned.for_each(|loss| loss.heir = incarnation);
+        concerned.filter(|loss| loss.listening.is_none()).for_each(|loss| loss.heir = incarnation);
     });
 }
 
 /// Takes note of a hold that has just become a ghost.
 pub(super) fn lost(node: usize, name: &Name, hold: &Hold) {
     let servers = backends()[node].servers();
-    let change = STATE.with_borrow(|state| state.change);
+    let (change, is_flush) = STATE.with_borrow(|state| (state.change, state.is_flush));
     let Some(heir) =
         change.filter(|it| it.began == elapsed() && servers.contains(&it.server) && !hold.is_stale)
     else {
         return expose(hold.id);
     };
+    let listening = is_flush.then(|| flushes::listening_since(hold.id)).flatten();
+    if is_flush && listening.is_none() {
+        return expose(hold.id);
+    }
     let (id, name, is_silent) = (hold.id, name.clone(), !heir.was_announced);
-    let loss = Loss { id, name, at: elapsed(), heir, is_silent, has_rival: false };
+    let loss = Loss { id, name, at: elapsed(), heir, is_silent, has_rival: false, listening };
     STATE.with_borrow_mut(|state| state.losses.insert((stem(id), node), loss));
     look_for_rivals();
 }
 
 /// Ends the losses of a claim whose ghosts have ended.
 pub(super) fn renewed(id: ClaimId) {
+    let is_survivor = |(node, loss): &(usize, Loss)| loss.listening.is_some() && !ghosts::is_at(*node, id);
+    if losses_of(id).iter().any(is_survivor) && has_protection(id) {
+        report::update(|report| report.flushes_survived += 1);
+    }
     STATE.with_borrow_mut(|state| {
         state.losses.retain(|(own, node), _| *own != stem(id) || ghosts::is_at(*node, id));
     });
@@ -152,6 +184,9 @@ impl Loss {
 
     /// Whether its holder has been left alone for long enough during the period, or still may be.
     fn has_had_time(&self, node: usize) -> bool {
+        if let Some(since) = self.listening {
+            return flushes::is_within_call(self.id, since);
+        }
         let Some((first, end)) = self.heir.period else { return true };
         let (mut clear_since, mut longest) = (first, Duration::ZERO);
         for (from, to) in hindrances(origin(self.id), node, first, end).into_iter().chain([(end, end)]) {
@@ -204,7 +239,9 @@ pub(crate) fn check_notice(id: ClaimId) {
     let is_back = backends()[*node].holds(&loss.name).iter().any(|hold| stem(hold.id) == stem(id));
     let is_renewed = submission(id).is_some_and(|it| it.is_renewed);
     let since = loss.at.saturating_sub(secs(3));
+    // Without a rival, only its next renewal shows a flush.
     if !is_back
+        && loss.listening.is_none()
         && is_renewed
         && has_protection(id)
         && elapsed() > loss.heir.began + loss.time_to_return()

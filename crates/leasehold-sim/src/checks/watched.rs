@@ -13,7 +13,7 @@ use leasehold::store::{
 use leasehold::{Error, ErrorKind, FencingToken, Released, Result};
 
 use super::tokens::has_lost_data_since;
-use super::{beliefs, claims, forgotten, ghosts, grace, handles, leaks};
+use super::{beliefs, claims, flushes, forgotten, ghosts, grace, handles, leaks};
 use crate::backend::Layout;
 use crate::machine::elapsed;
 
@@ -143,6 +143,9 @@ impl Store for Watched {
         for (held, reply) in held.iter().zip(&replies) {
             if let Ok(Renewal::Renewed(lease)) = reply {
                 ghosts::renewed_in_queue(held, *lease);
+                if let Level::Process(Layout::Node(0)) = self.level {
+                    flushes::renewed(held.id, sent);
+                }
             }
             match reply {
                 Ok(Renewal::Lost) => claims::told_of_loss(held.id),

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod default_grace;
+mod flush;
 mod heartbeats;
 mod history;
 mod keyspace;
@@ -75,13 +76,6 @@ impl Redis {
         self.go_back_to(snapshot);
     }
 
-    /// `FLUSHALL`.
-    pub fn flush(&self) {
-        checks::exposing_holds_of(self.0.machine);
-        checks::losing_record(self.0.machine);
-        self.go_back_to(Snapshot::default());
-    }
-
     fn go_back_to(&self, Snapshot(keyspace): Snapshot) {
         trace!("{:?} loses its data, and has {} keys", self.0.machine, keyspace.entries.len());
         let (tombstones, claims) = (locks::tombstones(&self.0), self.claims());
@@ -127,7 +121,8 @@ impl Backend for Redis {
     }
 
     fn open(&self, runtime: Handle) -> LocalBoxFuture<'_, Result<Arc<dyn Store>>> {
-        let url = url::of("redis", std::slice::from_ref(&self.0), "");
+        let path = Some(self.0.database.get()).filter(|it| *it > 0).map_or_default(|it| format!("/{it}"));
+        let url = url::of("redis", std::slice::from_ref(&self.0), &path);
         Box::pin(async move { Ok(RedisStore::connect(RedisConfig::from_url(&url)?, runtime).await? as _) })
     }
 
@@ -140,6 +135,9 @@ impl Backend for Redis {
     }
 
     fn disturb(&self) -> LocalBoxFuture<'_, ()> {
+        if self.may_erase() {
+            return Box::pin(async {});
+        }
         let (server, outage) = (&self.0, plan().long_delay());
         if plan().has_room_for_graces() && chance(0.8) {
             return Box::pin(self.forget(outage));

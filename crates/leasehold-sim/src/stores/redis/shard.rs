@@ -157,6 +157,7 @@ impl Shard {
     /// Makes the old master a replica. The claims of these scripts may remain if their writes are lost with it.
     pub(super) fn demote(&self, unrepeated: &[&str]) {
         let mut deposed = None;
+        checks::losing_subscriptions();
         checks::losing_holds(|| deposed = self.deposed.take());
         let Deposed { server, queued, writes, .. } = deposed.expect("a failover");
         trace!("{:?} becomes a replica", server.machine);
