@@ -26,7 +26,7 @@ use crate::setup::{enqueue, holders};
 pub(crate) const PERIOD: Duration = secs(3);
 const FOREVER: Duration = secs(3600);
 
-fn name() -> Name {
+pub(crate) fn name() -> Name {
     Name::new("a").unwrap()
 }
 
@@ -61,7 +61,7 @@ pub(crate) async fn restart_empty(redis: &Redis) {
 }
 
 /// The rest of the period that refuses a claim of this process, or zero.
-async fn grace_left(process: &Rc<Process>) -> Duration {
+pub(crate) async fn grace_left(process: &Rc<Process>) -> Duration {
     let asking = process.run(async |process| {
         let claim = Claim::new(Name::new("b").unwrap(), claim_id(), secs(60));
         let left = process.store.acquire(&claim).await.err().map(|error| error.grace_left().unwrap());
@@ -82,11 +82,11 @@ async fn hold(process: &Rc<Process>, mode: Mode) -> Guard {
     process.run(async move |it| it.locks.mutex("a").mode(mode).lock().await.unwrap()).await
 }
 
-async fn finish(process: &Rc<Process>, guard: Guard) {
+pub(crate) async fn finish(process: &Rc<Process>, guard: Guard) {
     process.run(async |_| guard.unlock().await.unwrap()).await;
 }
 
-async fn is_removed(process: &Rc<Process>, guard: Guard) -> bool {
+pub(crate) async fn is_removed(process: &Rc<Process>, guard: Guard) -> bool {
     process.run(async move |_| guard.status() == Status::Lost && guard.lost().await == Loss::Removed).await
 }
 

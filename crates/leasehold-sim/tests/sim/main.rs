@@ -28,6 +28,7 @@ mod etcd_revocations;
 mod extensions;
 mod failovers;
 mod fleet;
+mod flushes;
 mod goodput;
 mod grace;
 mod grace_callers;

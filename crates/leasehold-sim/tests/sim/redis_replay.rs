@@ -219,6 +219,8 @@ fn tour_of_the_default_grace() {
             sleep(secs(2)).await;
             assert!(process.locks.mutex("a").lock_for(secs(8)).await.unwrap().is_none());
         }
+        redis.flush();
+        assert!(process.locks.mutex("a").try_lock().await.unwrap().is_none());
     });
 }
 
