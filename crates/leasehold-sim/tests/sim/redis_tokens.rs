@@ -84,6 +84,8 @@ fn tokens_grow_when_the_clock_goes_back() {
         scripted(async move {
             let redis = Redis::start();
             let (brief, _) = processes(add(redis.clone())).await;
+            // A server's first grant never takes the shortcut.
+            cycle(&brief, mode).await;
             redis.0.machine.set_skew(secs(600));
             let earlier = cycle(&brief, mode).await;
             let_token_expire(&brief, &redis.0).await;
