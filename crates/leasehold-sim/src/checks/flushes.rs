@@ -102,9 +102,9 @@ pub(crate) fn flush_reported(server: Machine, left: Duration) {
     periods::admit_waits(server, end, PERIOD);
 }
 
-/// Runs `change`, which deletes or revokes holds outside any period. They must stay lost.
+/// Runs `change`, which deletes or revokes holds. Outside a period, they must stay lost.
 pub(crate) fn ending_holds<T>(is_announced: bool, change: impl FnOnce() -> T) -> T {
-    if backends().len() > 1 {
+    if backends().len() > 1 || periods::is_any_running() {
         return change();
     }
     let (before, output) = (ghosts::all_holds(), change());

@@ -171,6 +171,11 @@ pub(crate) fn period_reported(server: Machine, left: Duration) {
     reclaims::period_runs(incarnation);
 }
 
+/// Whether any server has reported the period of a restart or a promotion, which has yet to end.
+pub(super) fn is_any_running() -> bool {
+    STATE.with_borrow(|state| state.current.values().any(|it| it.period.is_some() && !it.is_over()))
+}
+
 /// Admits that clients wait for a period of this length and end. Late ones resume late, by up to a third of it.
 pub(super) fn admit_waits(server: Machine, end: Duration, length: Duration) {
     STATE.with_borrow_mut(|state| {
