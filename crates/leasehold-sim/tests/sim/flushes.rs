@@ -16,7 +16,7 @@ use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::stores::STORES;
 use leasehold_sim::stores::redis::{Redis, Sentinel};
-use leasehold_sim::{plan_of, scripted, simulate};
+use leasehold_sim::{network, plan_of, scripted, simulate};
 
 use crate::default_grace::{PERIOD, active, finish, grace_left, is_removed, name, on_redis, restart_empty};
 use crate::setup::holders;
@@ -295,6 +295,20 @@ fn reclaim_in_the_period_of_a_restart_does_not_hide_a_flush() {
         early.extend().await.finish().await;
         assert!(!gets_lock(&rival).await);
     });
+}
+
+#[test]
+fn reclaim_that_arrives_after_the_period_of_a_restart_gets_that_of_a_flush() {
+    for step in 0..6 {
+        on_redis(async move |redis, other| {
+            let holder = Holder::renewed(&other, Mode::Exclusive).await;
+            restart_empty(&redis).await;
+            sleep(PERIOD.saturating_sub(ms(200)) + ms(30) * step).await;
+            network::set_distance(holder.process.machine, redis.0.machine, ms(40));
+            redis.flush();
+            holder.extend().await.finish().await;
+        });
+    }
 }
 
 #[test]
