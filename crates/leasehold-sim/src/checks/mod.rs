@@ -44,7 +44,7 @@ pub use periods::{Start, new_incarnation};
 pub(crate) use periods::{
     check_refusal, claim_arrives, losing_all_traces, losing_record, marker_cached, period_reported,
 };
-pub(crate) use reclaims::{check_notice, expose, exposing_holds_of, misleading};
+pub(crate) use reclaims::{check_notice, expose, exposing_holds_of, ignoring_flush, misleading};
 pub(crate) use seats::{Asking, may_lack_a_seat};
 pub use tokens::{losing_tokens, splitting};
 pub(crate) use watched::Watched;

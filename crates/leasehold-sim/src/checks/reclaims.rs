@@ -101,8 +101,8 @@ pub(super) fn flushing(server: Machine) {
     STATE.with_borrow_mut(|state| (state.change, state.is_flush) = (Some(heir), true));
 }
 
-/// Admits that the claim of a client without the default period may wipe out the sign of a flush.
-pub(super) fn ignoring_flush(server: Machine) {
+/// Admits that a claim or a listing of a client without the default period may wipe out the signs of a flush.
+pub(crate) fn ignoring_flush(server: Machine) {
     expose_if(|loss| loss.heir.server == server && loss.listening.is_some());
 }
 

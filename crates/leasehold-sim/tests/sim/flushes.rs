@@ -145,6 +145,23 @@ fn waiter_gets_the_lock_when_the_restored_holder_has_finished() {
     });
 }
 
+/// A contended lock is listed 100 ms after its hand-off.
+#[test]
+fn listing_after_a_flush_does_not_pass_it_off_as_a_deletion() {
+    on_redis(async |redis, process| {
+        let first = Holder::beside(&process, Mode::Exclusive).await;
+        let waiting = process.run(async |it| it.locks.mutex("a").lock().await.unwrap());
+        sleep(ms(50)).await;
+        first.finish().await;
+        let guard = waiting.await;
+        guard.extend(secs(30)).await.unwrap();
+        sleep(ms(20)).await;
+        redis.flush();
+        sleep(secs(4)).await;
+        assert_eq!(holders(&*redis, &name()), [guard.claim_id()]);
+    });
+}
+
 #[test]
 fn holder_answers_each_of_many_flushes_in_time() {
     on_redis(async |redis, rival| {

@@ -7,7 +7,7 @@ use super::server::Server;
 use super::{Redis, Snapshot, locks};
 use crate::checks;
 use crate::machine::Machine;
-use crate::plan::{Feature, plan};
+use crate::plan::{Feature, Setting, plan, setting_of};
 use crate::random::{chance, ms, pick};
 use crate::{backend, trace};
 
@@ -65,6 +65,9 @@ impl Server {
 
     /// Runs a script of `client`, and reports the holds that it restores or revokes, and its refusal after a flush.
     pub(super) fn watching(&self, client: Machine, script: &str, run: impl FnOnce() -> Reply) -> Reply {
+        if script == "index" && setting_of(client) != Setting::Default {
+            checks::ignoring_flush(self.machine);
+        }
         let reply = match script {
             "reclaim" => checks::reclaiming(client, run),
             "revoke" if self.has_clock_key() && !self.past.borrow().is_deposed => {

@@ -73,14 +73,18 @@ impl Index {
 
 /// Adds renewed locks to an index. It only serves listings, so errors do not fail the renewal.
 pub(crate) async fn update_index(client: &Client, index: &[u8], renewed: &[IndexEntry]) {
+    let is_watched = client.connector.current().is_some_and(|connection| connection.can_hear_of_flush());
     for renewed in renewed.chunks(BATCH) {
         let bytes = renewed.iter().map(|entry| entry.name.as_bytes().len() + 32).sum::<usize>() + index.len();
         let call = |by: ScriptRef| {
-            let mut call = script::INDEX.call(by, 1, 2 * renewed.len(), bytes);
+            let mut call = script::INDEX.call(by, 1, 2 * renewed.len() + 1, bytes);
             call.write_arg(index);
             for IndexEntry { name, left } in renewed {
                 call.write_arg_fmt(left.as_millis());
                 call.write_arg(name.as_bytes());
+            }
+            if is_watched {
+                call.write_arg(client.keyspace.prefix());
             }
             call
         };
