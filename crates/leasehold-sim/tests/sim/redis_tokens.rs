@@ -164,11 +164,16 @@ fn late_request_is_refused_long_after_its_release() {
 
 #[test]
 fn user_who_may_not_write_the_clock_key_keeps_a_token_for_25_hours() {
-    for mode in MODES {
+    // The shortcut needs the key.
+    for (mode, has_key) in MODES.into_iter().flat_map(|mode| [(mode, false), (mode, true)]) {
         scripted(async move {
             let redis = Redis::start();
-            redis.0.forbids_clock_key.set(true);
             let (brief, _) = processes(add(redis.clone())).await;
+            if has_key {
+                cycle(&brief, mode).await;
+                let_token_expire(&brief, &redis.0).await;
+            }
+            redis.0.forbids_clock_key.set(true);
             cycle(&brief, mode).await;
             assert_eq!(minutes_left(&redis.0), Some(25 * 60));
         });
