@@ -11,6 +11,7 @@ mod ghosts;
 mod grace;
 mod handles;
 mod leaks;
+mod pauses;
 mod periods;
 mod reclaims;
 mod seats;

@@ -13,7 +13,7 @@ use leasehold::store::{
 use leasehold::{Error, ErrorKind, FencingToken, Released, Result};
 
 use super::tokens::has_lost_data_since;
-use super::{beliefs, claims, flushes, forgotten, ghosts, grace, handles, leaks};
+use super::{beliefs, claims, flushes, forgotten, ghosts, grace, handles, leaks, pauses};
 use crate::backend::Layout;
 use crate::machine::elapsed;
 
@@ -43,6 +43,7 @@ impl Watched {
 
     fn failed(&self, name: &Name, sent: Duration, error: &Error) {
         match (&self.level, error.grace_left()) {
+            (Level::Node(_), Some(left)) if pauses::is_pause(error) => pauses::check(left),
             (Level::Node(node), Some(left)) => grace::answered(*node, name, sent, left),
             (Level::Process(_), None) => grace::met_obstacle(name),
             _ => {}
