@@ -8,6 +8,7 @@ pub mod checks;
 mod host;
 mod jobs;
 pub mod machine;
+pub mod moves;
 pub mod network;
 mod ordinary;
 pub mod overload;

@@ -39,6 +39,8 @@ pub enum Violation {
     NeedlessError,
     /// A holder lost its lock although it could have reached the store.
     NeedlessLoss,
+    /// Clients send a server more than they need to.
+    NeedlessLoad,
     /// A free lock was reported as busy.
     FalseBusy,
     /// A job ran although its tick, or a later one, had a recorded run.

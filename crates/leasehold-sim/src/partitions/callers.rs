@@ -14,16 +14,16 @@ use crate::report::{self, Violation, fail};
 use crate::trace;
 
 /// A client beside the master holds this lock from the start. All names are in one slot.
-pub(super) const LONG_HELD: &str = "a";
+pub(crate) const LONG_HELD: &str = "a";
 /// Clients on both sides take turns with this one.
-pub(super) const SHARED: &str = "{a}b";
+pub(crate) const SHARED: &str = "{a}b";
 /// The clients beside the master ask for this one when the fault has begun, and the others a little later.
-pub(super) const NEWER: &str = "{a}d";
+pub(crate) const NEWER: &str = "{a}d";
 /// Only one client of the majority uses this one.
-pub(super) const OWN: &str = "{a}c";
+pub(crate) const OWN: &str = "{a}c";
 
 /// What all callers of a run have seen.
-pub(super) struct Callers {
+pub(crate) struct Callers {
     ttl: Duration,
     is_stopped: Cell<bool>,
     guards: RefCell<Vec<(Machine, Weak<Guard>)>>,
@@ -32,37 +32,38 @@ pub(super) struct Callers {
 }
 
 impl Callers {
-    pub(super) fn new(ttl: Duration) -> Self {
+    pub(crate) fn new(ttl: Duration) -> Self {
         let (is_stopped, guards, losses, first_error) = Default::default();
         Self { ttl, is_stopped, guards, losses, first_error }
     }
 
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.is_stopped.set(true);
     }
 
-    pub(super) fn losses(&self) -> Vec<Loss> {
+    pub(crate) fn losses(&self) -> Vec<Loss> {
         self.losses.borrow().clone()
     }
 
-    pub(super) fn first_error(&self) -> Option<String> {
+    pub(crate) fn first_error(&self) -> Option<String> {
         self.first_error.borrow().clone()
     }
 
-    /// Holds [`LONG_HELD`] until the end, and returns its loss, and when it stopped.
-    pub(super) fn hold(
+    /// Holds a free lock until the end, and returns its loss, and when it stopped.
+    pub(crate) fn hold(
         self: &Rc<Self>,
         process: &Rc<Process>,
+        name: &'static str,
     ) -> impl Future<Output = (Option<Loss>, Duration)> + use<> {
         let this = self.clone();
         process.run(async move |process| {
-            let guard = this.lock(&process, LONG_HELD, secs(60)).await.expect("a free lock");
+            let guard = this.lock(&process, name, secs(60)).await.expect("a free lock");
             (this.work(&guard, Duration::MAX).await, elapsed())
         })
     }
 
     /// Locks in a loop, with short and long turns.
-    pub(super) fn take_turns(
+    pub(crate) fn take_turns(
         self: &Rc<Self>,
         process: &Rc<Process>,
         name: &'static str,
@@ -80,17 +81,18 @@ impl Callers {
         })
     }
 
-    /// After a `delay`, tries to get [`NEWER`] several times a second, and keeps it until it is lost.
-    pub(super) fn seize(
+    /// After a `delay`, tries to get a lock several times a second, and keeps it until it is lost.
+    pub(crate) fn seize(
         self: &Rc<Self>,
         process: &Rc<Process>,
+        name: &'static str,
         delay: Duration,
     ) -> impl Future<Output = ()> + use<> {
         let this = self.clone();
         process.run(async move |process| {
             sleep(delay).await;
             while !this.is_stopped.get() {
-                if let Some(guard) = this.lock(&process, NEWER, secs(2)).await {
+                if let Some(guard) = this.lock(&process, name, secs(2)).await {
                     this.work(&guard, Duration::MAX).await;
                     // Only the old master says that it has released this lock.
                     if timeout_at(now(), guard.lost()).await == Some(Loss::CutOff) {
@@ -106,7 +108,7 @@ impl Callers {
     }
 
     /// Takes [`OWN`] twice a second, and returns the longest time without a grant.
-    pub(super) fn keep_locking(
+    pub(crate) fn keep_locking(
         self: &Rc<Self>,
         process: &Rc<Process>,
     ) -> impl Future<Output = Duration> + use<> {
@@ -116,7 +118,7 @@ impl Callers {
             while !this.is_stopped.get() {
                 // A failover can bring back a hold whose release it has lost.
                 turn += 1;
-                let guard = this.lock(&process, &format!("{OWN}{turn}"), secs(1)).await;
+                let guard = this.lock(&process, &format!("{OWN}{:?}-{turn}", process.machine), secs(1)).await;
                 longest = longest.max(elapsed().saturating_sub(last));
                 if guard.is_some() {
                     last = elapsed();
@@ -128,7 +130,8 @@ impl Callers {
         })
     }
 
-    async fn lock(&self, process: &Process, name: &str, limit: Duration) -> Option<Rc<Guard>> {
+    /// Fails the run if another guard has this lock.
+    pub(crate) async fn lock(&self, process: &Process, name: &str, limit: Duration) -> Option<Rc<Guard>> {
         report::update(|report| report.calls += 1);
         let guard = match process.locks.mutex(name).ttl(self.ttl).lock_for(limit).await {
             Ok(guard) => Rc::new(guard?),

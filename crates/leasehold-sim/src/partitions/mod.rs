@@ -2,7 +2,7 @@
 //!
 //! Unlike those of a storm, these failovers take as long as real ones, on which the library's rules rely.
 
-mod callers;
+pub(crate) mod callers;
 mod cluster;
 mod sentinel;
 
@@ -172,7 +172,7 @@ impl Scenario {
         let (near, far) = processes.split_at(2);
         sleep(plan().grace.unwrap_or_default()).await;
         let callers = Rc::new(Callers::new(self.ttl));
-        let holder = callers.hold(&near[0]);
+        let holder = callers.hold(&near[0], LONG_HELD);
         sleep(secs(1)).await;
         let worker = callers.take_turns(&near[1], SHARED);
         let rivals = [callers.take_turns(&far[0], LONG_HELD), callers.take_turns(&far[0], SHARED)];
@@ -183,7 +183,8 @@ impl Scenario {
         for client in &processes {
             trouble(Trouble::Outage, client.machine, self.length + secs(20));
         }
-        let late = [callers.seize(&near[1], span(ms(10), secs(1))), callers.seize(&far[0], secs(2))];
+        let late =
+            [callers.seize(&near[1], NEWER, span(ms(10), secs(1))), callers.seize(&far[0], NEWER, secs(2))];
         let began = elapsed();
         let replaced = match &site {
             Site::Sentinel(sentinel) => sentinel::strike(sentinel, self.fault, sides).await,

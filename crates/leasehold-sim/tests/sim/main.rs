@@ -46,6 +46,7 @@ mod kubernetes_reservations;
 mod last_moment;
 mod late_polls;
 mod limits;
+mod moves;
 mod old_tokens;
 mod ordinary_programs;
 mod outage_table;

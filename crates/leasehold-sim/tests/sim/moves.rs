@@ -1,0 +1,115 @@
+//! A Redis master that is replaced while it runs, with fixed seeds. Each test needs one of the rules for that.
+
+use leasehold::Locks;
+use leasehold::clock::sleep;
+use leasehold_sim::backend::{Backend as _, add};
+use leasehold_sim::moves::Absence::{Down, DownWithoutDns, Removed, Slow};
+use leasehold_sim::moves::Ending::{Demoted, Stays, Stopped};
+use leasehold_sim::moves::Event::{
+    self, CallOff, Freeze, Missing, Move, MoveBack, MoveBackUnderNewcomer, MoveUnderHolder, MoveWhileIdle,
+};
+use leasehold_sim::moves::Scenario;
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::scheduler::Executor;
+use leasehold_sim::scripted;
+use leasehold_sim::stores::redis::Named;
+
+fn scenario(event: Event) -> Scenario {
+    Scenario { event, replicas: 1, ttl: secs(10), latency: ms(2) }
+}
+
+/// Returns how many locks the runs have reclaimed.
+#[track_caller]
+fn passes(scenario: Scenario, seeds: u64) -> u64 {
+    let run = |seed| {
+        let report = scenario.run(seed);
+        assert_eq!(report.failure, None, "seed {seed}");
+        assert!(report.grants > 0, "seed {seed}");
+        report.default_reclaims
+    };
+    (0..seeds).map(run).sum()
+}
+
+#[test]
+fn clients_follow_a_name_that_moves() {
+    for ending in [Stays, Stopped, Demoted] {
+        passes(scenario(Move(ending)), 1);
+    }
+}
+
+#[test]
+fn lone_holder_follows_a_name_that_moves() {
+    assert!(passes(scenario(MoveUnderHolder), 1) > 0);
+}
+
+#[test]
+fn holder_of_a_long_lease_follows_a_name_that_moves() {
+    assert!(passes(Scenario { ttl: secs(300), ..scenario(MoveUnderHolder) }, 1) > 0);
+}
+
+#[test]
+fn holder_leaves_a_master_that_keeps_another_replica() {
+    assert!(passes(Scenario { replicas: 2, ..scenario(MoveUnderHolder) }, 1) > 0);
+}
+
+#[test]
+fn idle_clients_get_no_held_lock_from_the_old_master() {
+    passes(scenario(MoveWhileIdle), 8);
+}
+
+#[test]
+fn name_that_moves_back_leads_to_no_held_lock() {
+    passes(scenario(MoveBack), 3);
+}
+
+#[test]
+fn holder_marks_an_old_master_that_it_has_never_used() {
+    passes(scenario(MoveBackUnderNewcomer), 1);
+}
+
+#[test]
+fn scout_leaves_a_mark_even_if_it_makes_no_further_call() {
+    scripted(async {
+        let named = Named::start(1, true);
+        let scout = Process::start(add(named.clone())).await;
+        let script = scout.run(async move |scout| {
+            named.promote();
+            Named::point_at(named.successor());
+            // The client still counts as in use, so its claim does not wait for the scout.
+            sleep(secs(3)).await;
+            assert!(scout.locks.mutex("a").try_lock().await.unwrap().is_some());
+            sleep(secs(1)).await;
+            Named::point_at(named.first());
+            let store = named.open(Executor::Keeper.runtime()).await?;
+            let mutex = Locks::over(store)?.mutex("a");
+            mutex.try_lock().await.map(drop)
+        });
+        let refusal = script.await.unwrap_err().to_string();
+        assert!(refusal.contains("has been promoted"), "{refusal}");
+    });
+}
+
+#[test]
+fn old_master_serves_again_after_a_switch_is_called_off() {
+    for ending in [Stopped, Demoted] {
+        passes(scenario(CallOff(ending)), 1);
+    }
+}
+
+#[test]
+fn missing_replica_fails_no_call_and_costs_little() {
+    for absence in [Down, Slow, Removed] {
+        passes(scenario(Missing(absence)), 1);
+    }
+}
+
+#[test]
+fn wait_for_a_scout_counts_towards_no_limit() {
+    passes(scenario(Missing(DownWithoutDns)), 2);
+}
+
+#[test]
+fn cluster_master_that_resumes_grants_no_held_lock() {
+    passes(scenario(Freeze(ms(100))), 2);
+}
