@@ -260,7 +260,7 @@ fn late_member_joins_a_group_that_is_listed_again() {
 fn flush_before_the_first_renewal_frees_a_lock_at_once() {
     on_redis(async |redis, rival| {
         let _holder = Holder::beside(&rival, Mode::Exclusive).await;
-        sleep(ms(900)).await;
+        sleep(ms(400)).await;
         redis.flush();
         assert_eq!(grace_left(&rival).await, Duration::ZERO);
         assert!(gets_lock(&rival).await);
