@@ -3,12 +3,14 @@
 use leasehold::Locks;
 use leasehold::clock::sleep;
 use leasehold_sim::backend::{Backend as _, add};
+use leasehold_sim::machine::elapsed;
 use leasehold_sim::moves::Absence::{Down, DownWithoutDns, Removed, Slow};
 use leasehold_sim::moves::Ending::{Demoted, Stays, Stopped};
 use leasehold_sim::moves::Event::{
     self, CallOff, Freeze, Missing, Move, MoveBack, MoveBackUnderNewcomer, MoveUnderHolder, MoveWhileIdle,
 };
 use leasehold_sim::moves::Scenario;
+use leasehold_sim::network::set_distance;
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scheduler::Executor;
@@ -107,6 +109,26 @@ fn missing_replica_fails_no_call_and_costs_little() {
 #[test]
 fn wait_for_a_scout_counts_towards_no_limit() {
     passes(scenario(Missing(DownWithoutDns)), 2);
+}
+
+#[test]
+fn slow_check_soon_after_a_grace_period_delays_no_call() {
+    scripted(async {
+        let named = Named::start(1, true);
+        named.promote();
+        Named::point_at(named.successor());
+        let process = Process::start(add(named.clone())).await;
+        set_distance(process.machine, named.successor().machine, ms(15));
+        let script = process.run(async |process| {
+            assert!(process.locks.mutex("a").try_lock().await.unwrap().is_some());
+            // The answer of the last check has just stopped counting.
+            sleep(ms(2100)).await;
+            let began = elapsed();
+            assert!(process.locks.mutex("b").try_lock().await.unwrap().is_some());
+            assert!(elapsed() < began + ms(500), "from {began:?} to {:?}", elapsed());
+        });
+        script.await;
+    });
 }
 
 #[test]
