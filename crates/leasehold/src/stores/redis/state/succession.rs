@@ -77,7 +77,7 @@ pub(crate) struct Check<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     GoOn,
-    /// Scout beside the claims. A client in use is in time for the successor's grace period.
+    /// Scout beside the claims, or await the scout that is out. A client in use is in time for the successor's grace period.
     Scout,
     /// Scout before the claims, or wait for the scout that is out. That period may have ended while this client was idle.
     ScoutFirst,
@@ -95,7 +95,7 @@ impl Check<'_> {
         match self.mark {
             _ if !lacks_replica || is_new => Step::GoOn,
             None | Some(SCOUTING) if self.overdue > TRUST => Step::ScoutFirst,
-            None => Step::Scout,
+            None | Some(SCOUTING) => Step::Scout,
             Some(_) => Step::GoOn,
         }
     }
@@ -132,7 +132,7 @@ mod tests {
             ("it left before this client came",     0, 0, true,  None,           600, 1,   Scout),
             ("the client has been idle",            0, 1, true,  None,           600, 3,   ScoutFirst),
             ("the connection is new",               0, 0, true,  None,           1,   1,   GoOn),
-            ("another client is the scout",         0, 1, true,  Some(""),       600, 0,   GoOn),
+            ("another client is the scout",         0, 1, true,  Some(""),       600, 0,   Scout),
             ("and this one has been idle",          0, 1, true,  Some(""),       600, 3,   ScoutFirst),
             ("a scout has just found nothing",      0, 1, true,  Some("-"),      600, 3,   GoOn),
             ("a scout has found the successor",     0, 1, true,  Some("ours"),   600, 0,   Leave),

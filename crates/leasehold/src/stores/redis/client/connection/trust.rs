@@ -134,10 +134,10 @@ impl Connection {
                 Check { master: &master, mark: mark.as_deref(), expected_replicas, age: sent, overdue };
             match check.step() {
                 Step::GoOn => {}
-                Step::Scout => self.start_scout(None),
+                Step::Scout => self.start_scout(master.id.clone()),
                 Step::ScoutFirst => {
                     trust.paused_until.store(millis(answered + PATIENCE), Ordering::Release);
-                    self.start_scout(Some(master.id.clone()));
+                    self.start_scout(master.id.clone());
                 }
                 Step::Leave => {
                     self.leave(&master.id);
@@ -152,13 +152,11 @@ impl Connection {
         Ok(())
     }
 
-    /// `awaited` is the master's id if claims wait for the result, which may then be that of another client.
-    fn start_scout(self: &Arc<Self>, awaited: Option<String>) {
+    /// Scouts for the master with this `id`, or waits for the scout of another client.
+    fn start_scout(self: &Arc<Self>, id: String) {
         let (connection, limit) = (self.clone(), clock::now().plus(PATIENCE));
         spawn_boxed(&self.context.runtime, async move {
-            if !connection.scout().await
-                && let Some(id) = awaited
-            {
+            if !connection.scout().await {
                 connection.await_scout(&id, limit).await;
             }
             connection.trust.paused_until.store(0, Ordering::Release);
