@@ -71,7 +71,7 @@ fn old_master_is_refused_until_its_successor_is_gone() {
     // Another application, whose address has not moved, may go on with the old master.
     lock_quietly(&connect(&old.url()), "free");
     new.kill9();
-    unlock(lock_soon(&late.mutex("free")));
+    eventually("the mark lapses", || matches!(block_on(late.mutex("free").try_lock()), Ok(Some(_))));
 }
 
 #[test]

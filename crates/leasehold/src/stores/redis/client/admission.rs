@@ -25,34 +25,34 @@ pub(crate) struct Admitted<'a> {
 impl Client {
     /// Fails during the default grace period, on a master that has been replaced, and for a new client whose user lacks
     /// a permission for the period. `asking` if the request is to follow `ASKING`.
-    pub(crate) async fn admit<'a>(
+    pub(crate) fn admit<'a>(
         &self,
         connection: &'a Arc<Connection>,
         name: &'a Name,
         asking: bool,
         deadline: Instant,
-    ) -> Result<Admitted<'a>> {
-        loop {
-            match self.admit_or_pause(connection, name, asking, deadline).await {
-                Err(error) if error.is_pause() => {
-                    Box::pin(clock::sleep(error.grace_left().unwrap_or_default())).await
-                }
-                admitted => return admitted,
-            }
-        }
+    ) -> impl Future<Output = Result<Admitted<'a>>> {
+        self.admit_or_pause(connection, name, asking, deadline, false)
     }
 
-    /// Like [`admit`](Self::admit), but leaves a pause to the caller. A claim needs that, because
-    /// the time must count towards neither its limit nor its lease.
+    /// Like [`admit`](Self::admit), but leaves a pause to a caller that `counts_pauses`. The claim of a mutex needs
+    /// that, because the time must count towards neither its limit nor its lease.
     pub(crate) async fn admit_or_pause<'a>(
         &self,
         connection: &'a Arc<Connection>,
         name: &'a Name,
         asking: bool,
         deadline: Instant,
+        counts_pauses: bool,
     ) -> Result<Admitted<'a>> {
-        if !(is_past_grace(connection, name) && connection.is_trusted()) {
-            Box::pin(self.ask_server(connection, name, asking, deadline)).await?;
+        while !(is_past_grace(connection, name) && connection.is_trusted()) {
+            match Box::pin(self.ask_server(connection, name, asking, deadline)).await {
+                Ok(()) => break,
+                Err(error) if error.is_pause() && !counts_pauses => {
+                    Box::pin(clock::sleep(error.grace_left().unwrap_or_default())).await;
+                }
+                Err(error) => return Err(error),
+            }
         }
         Ok(Admitted { connection, name })
     }
