@@ -23,6 +23,7 @@ pub(super) async fn ask(pending: &mut PendingClaim<'_>, options: &WaitOptions<'_
             Ok(Answer::Granted(..)) => {}
             Ok(Answer::Queued(ticket)) => options.tell(Progress::Queued(pending.sent, ticket.holder())),
             Ok(Answer::Busy(holder)) => options.tell(Progress::Refused(pending.sent, Some(holder))),
+            Err(error) if error.is_pause() => return reply,
             Err(error) => options.tell(Progress::Failed(error)),
         }
         let Earlier::Pending(earlier) = &pending.order.earlier else { return reply };

@@ -11,7 +11,7 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use crate::support::default_grace::{EVERY_MODE, assert_kept, await_reclaims, hold_all};
-use crate::support::faults::{connect, in_time, lock_soon, ms, unlock};
+use crate::support::faults::{HOUR, Waiter, connect, in_time, lock_soon, ms, queue_len, unlock};
 use crate::support::redis::{has_key, master_and_replica};
 
 /// Longer than twice the time for which a master's answer counts.
@@ -126,6 +126,26 @@ fn wait_for_a_scout_that_hangs_counts_towards_no_limit() {
     unlock(guard.unwrap().expect("the lock is free"));
     hang.wait();
     assert!(began.elapsed() >= ms(250), "the claim did not wait for the scout");
+}
+
+#[test]
+fn set_keeps_its_turn_through_a_slow_check() {
+    let (master, _replica) = master_and_replica();
+    let address = Proxy::start(master.port());
+    address.delay_replies(ms(40));
+    let rivals = connect(&master.url());
+    let holder = lock_soon(&rivals.mutex("a"));
+    // With this TTL, the waiting set sends nothing, so its client's trust expires.
+    let set = connect(&address.url()).all(["a", "b"]).ttl(HOUR);
+    let waiting = std::thread::spawn(move || in_time("the set has its locks", set.lock()).unwrap());
+    eventually("the set waits", || queue_len(&master, "a") == 1);
+    let later = Waiter::start(&rivals.mutex("a"));
+    std::thread::sleep(IDLE);
+    unlock(holder);
+    let guards = waiting.join().unwrap();
+    assert!(!later.has_ended());
+    drop(guards);
+    unlock(later.guard());
 }
 
 #[test]

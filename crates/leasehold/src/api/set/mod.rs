@@ -339,7 +339,7 @@ impl MutexSet {
             CallKind::AboutToWait(_) | CallKind::Keyed(_) => IfBusy::Queue(self.template.options.max_queue),
             CallKind::Waiting => IfBusy::Queue(None),
         };
-        let (mut seat, mut has_reported) = (None, grace.wait().and_then(GraceWait::margin_end).is_some());
+        let mut seat = None;
         if held.is_empty()
             && let Some(turn) = grace.count_turn(keeper, names, mode, clock.now())
         {
@@ -363,10 +363,7 @@ impl MutexSet {
                 seat = Some(grace.take_seat(keeper, names, mode, if_busy)?);
             }
             let Some(again) = grace.count(keeper, error, asked) else { return Ok(tried) };
-            if let Some(Callback(callback)) = &self.template.options.on_outage
-                && !error.is_pause()
-                && !std::mem::replace(&mut has_reported, true)
-            {
+            if let (None, Some(Callback(callback))) = (margin_end, &self.template.options.on_outage) {
                 callback(error);
             }
             release_all(held.drain(..).chain(tried.granted).chain(tried.surplus).collect()).await;

@@ -1,4 +1,4 @@
-//! Finds out whether the address now leads to a promoted replica, and marks the master that it has replaced.
+//! Finds out whether leaving a master whose replica has been promoted, and marks the master that it has replaced.
 //!
 //! One key serves as the scout's turn and as the mark. It is named after the address, because only the clients of that
 //! address are concerned: a replica may be promoted to split one application off.
@@ -92,7 +92,7 @@ impl Connection {
         // A client whose address is stale comes here with each dial.
         if self.trust.until.load(Ordering::Acquire) > 0 {
             catch_panic(
-                || tracing::info!(store = %context.location, "the address now leads to a promoted replica"),
+                || tracing::info!(store = %context.location, "leaving a master whose replica has been promoted"),
             );
         }
         *locked(&context.former_master) =
