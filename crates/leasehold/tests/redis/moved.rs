@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use leasehold::{ErrorKind, Guard, Locks};
+use leasehold::{ErrorKind, Guard, Locks, Status};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
@@ -72,6 +72,19 @@ fn old_master_is_refused_until_its_successor_is_gone() {
     lock_quietly(&connect(&old.url()), "free");
     new.kill9();
     eventually("the mark lapses", || matches!(block_on(late.mutex("free").try_lock()), Ok(Some(_))));
+}
+
+#[test]
+fn holder_that_returns_without_its_lock_stops_while_the_mark_lasts() {
+    let (old, mut new, address, guards) = move_with_holders();
+    // Its lease has run out there.
+    assert_eq!(old.cli(&["DEL", "x"]), "1");
+    address.set_upstream(old.port());
+    new.kill9();
+    eventually("the holder knows", || {
+        old.cli(&["SET", &mark_key(&address), &master_id(&old)]);
+        guards[0].status() == Status::Lost
+    });
 }
 
 #[test]
