@@ -129,7 +129,8 @@ fn one_shot_run_has_no_further_round_trip() {
     let proxy = Proxy::start(server.port());
     // A reply that comes quickly can split the commands that a client sends together.
     proxy.delay_replies(Duration::from_millis(200));
-    let [default, off] = ["", "?grace=off"].map(|options| {
+    // The delays of those add up, beyond the default timeout.
+    let [default, off] = ["?timeout=30s", "?timeout=30s&grace=off"].map(|options| {
         let env = TestEnv::with_store(proxy.url() + options);
         env.exits(0, ["run", "x", "--", "true"]);
         proxy.forget();
