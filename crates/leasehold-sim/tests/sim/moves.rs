@@ -1,7 +1,7 @@
 //! A Redis master that is replaced while it runs, with fixed seeds. Each test needs one of the rules for that.
 
-use leasehold::Locks;
 use leasehold::clock::sleep;
+use leasehold::{Locks, Status};
 use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::moves::Absence::{Down, DownWithoutDns, Removed, Slow};
@@ -97,6 +97,27 @@ fn old_master_serves_again_after_a_switch_is_called_off() {
     for ending in [Stopped, Demoted] {
         passes(scenario(CallOff(ending)), 1);
     }
+}
+
+#[test]
+fn holder_that_returns_without_its_lock_stops_before_the_mark_lapses() {
+    scripted(async {
+        let named = Named::start(1, true);
+        let holder = Process::start(add(named.clone())).await;
+        let script = holder.run(async move |holder| {
+            let guard = holder.locks.mutex("a").ttl(secs(10)).lock().await.unwrap();
+            named.promote();
+            Named::point_at(named.successor());
+            // Its lease on the first master runs out.
+            sleep(secs(20)).await;
+            let on_successor = guard.status();
+            Named::demote(named.successor(), named.first());
+            Named::point_at(named.first());
+            sleep(ms(2500)).await;
+            [on_successor, guard.status()]
+        });
+        assert_eq!(script.await, [Status::Held, Status::Lost]);
+    });
 }
 
 #[test]
