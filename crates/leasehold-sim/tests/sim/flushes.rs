@@ -61,7 +61,7 @@ impl Holder {
         finish(&self.process, self.guard).await;
     }
 
-    async fn is_removed(self) -> bool {
+    async fn proves_removed(self) -> bool {
         is_removed(&self.process, self.guard).await
     }
 }
@@ -208,7 +208,7 @@ fn deleted_lock_stays_lost_even_without_the_clock_key() {
             redis.delete(&name());
             redis.delete_clock_key();
             sleep(secs(4)).await;
-            assert!(holder.is_removed().await);
+            assert!(holder.proves_removed().await);
         });
     }
 }
@@ -238,7 +238,7 @@ fn broken_lock_stays_lost_after_a_flush() {
         sleep(ms(200)).await;
         redis.flush();
         assert!(gets_lock(&operator).await);
-        assert!(holder.is_removed().await);
+        assert!(holder.proves_removed().await);
     });
 }
 
