@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use leasehold::{ErrorKind, Guard, Locks, Status};
+use leasehold::{ErrorKind, Guard, Locks, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
@@ -96,7 +96,7 @@ fn idle_client_sends_nothing_and_follows_the_address_when_it_wakes() {
     promote(&new);
     address.set_upstream(new.port());
     address.forget();
-    std::thread::sleep(IDLE);
+    block_on(clock::sleep(IDLE));
     assert_eq!(address.commands(), []);
     eventually("the client uses the successor", || {
         let Ok(Some(guard)) = block_on(idle.mutex("a").try_lock()) else { return false };
@@ -114,14 +114,18 @@ fn missing_replica_fails_no_call_and_costs_one_dial_a_second() {
     let round = || clients.iter().for_each(|client| lock_quietly(client, "a"));
     round();
     replica.kill9();
-    let (began, dials) = (Instant::now(), address.accepted());
+    let (began, dials) = (clock::now(), address.accepted());
     address.forget();
     eventually("each client has checked twice", || {
         round();
         address.count(|command| command.name() == "GET") >= 2 * clients.len()
     });
     let scouts = address.accepted() - dials;
-    assert!((1..=began.elapsed().as_secs() + 1).contains(&scouts), "{scouts} in {:?}", began.elapsed());
+    assert!(
+        (1..=clock::now().since(began).as_secs() + 1).contains(&scouts),
+        "{scouts} in {:?}",
+        clock::now().since(began)
+    );
 }
 
 #[test]
@@ -131,14 +135,14 @@ fn wait_for_a_scout_that_hangs_counts_towards_no_limit() {
     let idle = connect(&address.url());
     unlock(lock_soon(&idle.mutex("a")));
     replica.kill9();
-    std::thread::sleep(IDLE);
+    block_on(clock::sleep(IDLE));
     let known = address.accepted();
     let hang = address.inject(Fault::HoldRequest, move |command| command.connection > known);
-    let began = Instant::now();
+    let began = clock::now();
     let guard = in_time("the call ends", idle.mutex("a").lock_for(ms(200)));
     unlock(guard.unwrap().expect("the lock is free"));
     hang.wait();
-    assert!(began.elapsed() >= ms(250), "the claim did not wait for the scout");
+    assert!(clock::now().since(began) >= ms(250), "the claim did not wait for the scout");
 }
 
 #[test]
@@ -153,7 +157,7 @@ fn set_keeps_its_turn_through_a_slow_check() {
     let waiting = std::thread::spawn(move || in_time("the set has its locks", set.lock()).unwrap());
     eventually("the set waits", || queue_len(&master, "a") == 1);
     let later = Waiter::start(&rivals.mutex("a"));
-    std::thread::sleep(IDLE);
+    block_on(clock::sleep(IDLE));
     unlock(holder);
     let guards = waiting.join().unwrap();
     assert!(!later.has_ended());
