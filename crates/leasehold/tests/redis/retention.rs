@@ -59,8 +59,7 @@ fn name_is_kept_for_80_minutes() {
     for server in [RedisServer::start(), RedisServer::enforcing_slots()] {
         let client = Client::new(&server.url());
         client.release(&client.hold(Mode::Exclusive, LONG));
-        // Without NX and GET, the first claim on an endpoint with slots cannot create the clock key.
-        server.cli(&["SET", CLOCK_KEY, "1000000000000000", "NX"]);
+        assert!(has_key(&server, CLOCK_KEY));
         server.cli(&["DEL", &side_key("a", "fence")]);
         for name in use_new_names(&server.url()) {
             assert_kept(&server, name, 80);
