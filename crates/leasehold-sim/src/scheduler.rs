@@ -361,8 +361,8 @@ pub(crate) fn tear_down(forget: impl FnOnce()) {
     let _context = runtime.enter();
     // Destructors spawn more tasks.
     let drop_tasks = || {
-        while let Some(task) = STATE.with_borrow_mut(|state| state.tasks.pop_first()) {
-            drop(task);
+        while let Some((_, task)) = STATE.with_borrow_mut(|state| state.tasks.pop_first()) {
+            task.machine.enter(|| drop(task));
         }
     };
     drop_tasks();
