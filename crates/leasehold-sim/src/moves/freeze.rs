@@ -40,8 +40,11 @@ pub(super) async fn freeze(replicas: usize, confusion: Duration, callers: &Rc<Ca
     }
     // A claim waits for as long as its check took, so one that comes later is not protected.
     let lead = || span(confusion + ms(6), LONGEST_LEAD);
-    let calls =
-        join_all(sleepers.iter().map(|it| ask_later(callers, it, LONGEST_LEAD.saturating_sub(lead()))));
+    // A client's own clock could drift by more than the shortest lead.
+    let calls = join_all(sleepers.iter().map(async |sleeper| {
+        sleep(LONGEST_LEAD.saturating_sub(lead())).await;
+        ask_later(callers, sleeper, Duration::ZERO).await;
+    }));
     let news = async {
         sleep(LONGEST_LEAD + confusion).await;
         cluster.demote(number);
