@@ -301,17 +301,21 @@ fn empty_restart_causes_no_second_period() {
 
 #[test]
 fn reclaim_in_the_period_of_a_restart_does_not_hide_a_flush() {
-    on_redis(async |redis, rival| {
-        let (early, late) =
-            (Holder::beside(&rival, Mode::Shared).await, Holder::renewed(&rival, Mode::Shared).await);
-        restart_empty(&redis).await;
-        sleep(PERIOD.saturating_sub(ms(500))).await;
-        // Its next renewal comes after the period.
-        let _late = late.extend().await;
-        redis.flush();
-        early.extend().await.finish().await;
-        assert!(!gets_lock(&rival).await);
-    });
+    // A regular renewal could hide the fault.
+    for step in 0..6 {
+        on_redis(async move |redis, rival| {
+            let (early, late) =
+                (Holder::beside(&rival, Mode::Shared).await, Holder::renewed(&rival, Mode::Shared).await);
+            sleep(ms(500) * step).await;
+            restart_empty(&redis).await;
+            sleep(PERIOD.saturating_sub(ms(500))).await;
+            // Its next renewal comes after the period.
+            let _late = late.extend().await;
+            redis.flush();
+            early.extend().await.finish().await;
+            assert!(!gets_lock(&rival).await);
+        });
+    }
 }
 
 #[test]

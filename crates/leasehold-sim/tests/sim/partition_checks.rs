@@ -91,6 +91,8 @@ fn master_that_resumes_at_any_moment_of_a_check_grants_nothing() {
             // A renewal that timed out would replace the connection.
             let (locks, older) = holding(&url(&site, "")).await;
             older.unlock().await.unwrap();
+            // So would the end of its subscription for a flush.
+            sleep(ms(20)).await;
             let (master, pause) = (site.shard.master().machine, secs(10) + ms(250) * step);
             master.pause(pause);
             site.sentinels[0].machine.pause(pause);
