@@ -69,6 +69,10 @@ pub(super) fn guard_is_lost(id: ClaimId) {
     STATE.with_borrow_mut(|state| state.beliefs.retain(|_, it| it.belief.id != id));
 }
 
+pub(super) fn has_guard(id: ClaimId) -> bool {
+    STATE.with_borrow(|state| state.beliefs.values().any(|it| stem(it.belief.id) == stem(id)))
+}
+
 fn live_beliefs() -> Vec<Reliance> {
     STATE.with_borrow(|state| state.beliefs.values().filter(|it| it.is_live()).cloned().collect())
 }

@@ -14,7 +14,7 @@ use leasehold::{Error, ErrorKind, FencingToken, Released, Result};
 
 use super::tokens::has_lost_data_since;
 use super::{beliefs, claims, flushes, forgotten, ghosts, grace, handles, leaks, pauses};
-use crate::backend::Layout;
+use crate::backend::{Layout, backends};
 use crate::machine::elapsed;
 
 /// The place of a store in its process.
@@ -144,7 +144,9 @@ impl Store for Watched {
         for (held, reply) in held.iter().zip(&replies) {
             if let Ok(Renewal::Renewed(lease)) = reply {
                 ghosts::renewed_in_queue(held, *lease);
-                if let Level::Process(Layout::Node(0)) = self.level {
+                let is_one_master =
+                    backends().len() == 1 && !self.store.location().starts_with("redis+cluster");
+                if is_one_master && beliefs::has_guard(held.id) {
                     flushes::renewed(held.id, sent);
                 }
             }

@@ -71,7 +71,7 @@ impl Server {
         let reply = match script {
             "reclaim" => checks::reclaiming(client, run),
             "revoke" if self.has_clock_key() && !self.past.borrow().is_deposed => {
-                checks::ending_holds(true, run)
+                checks::ending_holds(setting_of(client) == Setting::Default, run)
             }
             _ => run(),
         };
