@@ -570,6 +570,24 @@ fn master_keeps_its_period_while_the_slot_of_its_record_migrates() {
 }
 
 #[test]
+fn claim_in_a_migrating_slot_takes_no_other_claim_past_the_period() {
+    scripted(async {
+        let cluster = Cluster::start();
+        let (layout, home) = (add(cluster.clone()), cluster.shard_of(slot_of(b"a")));
+        let moving = Claim::new(Name::new("n1341").unwrap(), claim_id(), secs(30));
+        // The record is in that slot too.
+        assert_eq!(slot_of(moving.name.as_bytes()), 16383);
+        cluster.switch_over(home).await;
+        cluster.begin_move(16383, 0);
+        let process = Process::start(layout).await;
+        let claiming =
+            process.run(async move |it| join(it.store.acquire(&moving), it.store.acquire(&claim())).await.1);
+        let error = claiming.await.unwrap_err();
+        assert!(error.grace_left().is_some(), "{error}");
+    });
+}
+
+#[test]
 fn replica_that_is_promoted_right_after_its_redirect_grants_nothing() {
     const DISTANCE: Duration = ms(50);
     for step in 0..20 {

@@ -37,12 +37,17 @@ impl Connection {
             place = Place::in_slot(slot, false);
             report = self.report(&place, Verb::Ask).await?;
         }
-        self.conclude(&place, report, doubts).await
+        let is_unreachable =
+            self.context.shared.is_cluster && matches!(report, Report::Unreachable | Report::Due { .. });
+        let answer = self.conclude(&place, report, doubts).await?;
+        Ok(Answer { unreachable: is_unreachable.then_some(slot), ..answer })
     }
 
     async fn conclude(self: &Arc<Self>, place: &Place, report: Report, doubts: u64) -> Result<Answer> {
         let context = &self.context;
-        let answer = |running, is_protected| Ok(Answer { running, is_protected, moved: None, doubts });
+        let answer = |running, is_protected| {
+            Ok(Answer { running, is_protected, moved: None, unreachable: None, doubts })
+        };
         let (record, period, needs_marker) = match report {
             Report::Over { record, is_restored } => (record, None, is_restored),
             Report::Started { record, period } => (record, Some(period), true),
@@ -62,7 +67,13 @@ impl Connection {
             // The next claim asks again.
             Report::Unreachable | Report::Due { .. } => return answer(None, false),
             Report::Moved(error) => {
-                return Ok(Answer { running: None, is_protected: false, moved: Some(error), doubts });
+                return Ok(Answer {
+                    running: None,
+                    is_protected: false,
+                    moved: Some(error),
+                    unreachable: None,
+                    doubts,
+                });
             }
         };
         context.establish();
@@ -156,7 +167,9 @@ impl Connector {
             let answer = clock::timeout_at(deadline, self.question(connection, slot).outcome()).await;
             let answer = answer.ok_or_else(|| connection.no_reply(None))??;
             // A question that was already under way may have been answered by the previous incarnation.
-            if answer.doubts >= doubts {
+            let is_current = answer.doubts >= doubts;
+            // Or it may have been for another slot, whose migration must not unprotect this one.
+            if is_current && answer.unreachable.is_none_or(|other| other == slot) {
                 return Ok(answer);
             }
         }
