@@ -91,13 +91,8 @@ pub(crate) fn flushing(server: Machine) {
 
 /// Checks a server's answer that the period after a flush has `left` to go.
 pub(crate) fn flush_reported(server: Machine, left: Duration) {
-    let first = STATE.with_borrow_mut(|state| {
-        // The clients of a ring write no clock key. To a client that uses one node alone, that looks like a flush.
-        if backends().len() > 1 {
-            state.flushed.entry(server).or_default();
-        }
-        Some(*state.flushed.get_mut(&server)?.get_or_insert(elapsed()))
-    });
+    let first =
+        STATE.with_borrow_mut(|state| Some(*state.flushed.get_mut(&server)?.get_or_insert(elapsed())));
     let end = server.after(left);
     if first.is_none_or(|first| end > first + PERIOD + periods::margin(PERIOD)) {
         let detail =

@@ -191,11 +191,7 @@ pub(crate) fn claim_arrives(server: Machine, client: Machine) {
     }
     let incarnation = update(server, |it| *it);
     let Some(incarnation) = incarnation.filter(|it| it.record != Record::Erased) else { return };
-    let (mut least, _) = incarnation.lengths();
-    // After a flush, a new client takes the server for an empty one, whose period is shorter on loopback.
-    if incarnation.record == Record::Lost && matches!(incarnation.start, Start::Restart) && plan().is_local {
-        least = ON_LOOPBACK;
-    }
+    let (least, _) = incarnation.lengths();
     if incarnation.period.is_none_or(|(first, _)| elapsed() + margin(least) < first + least) {
         fail(Violation::EarlyClaim, format!("{client:?} claims a lock of {incarnation:?}"));
     }
