@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use leasehold::once::{Begun, PastRun};
 use leasehold::store::Name;
-use leasehold::{Connector, Locks, MutexSet, admin, clock};
+use leasehold::{Connector, Locks, MutexSet, NoneIfBusy, admin, clock};
 use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
@@ -122,12 +122,12 @@ impl Store {
         if names.len() > 1 {
             let set = self.set(names, options)?;
             return Ok(until_exit(self.connected(), async move {
-                Ok(set.try_lock().await?.map_or_else(busy, Hold::reply_for_set))
+                Ok(set.try_lock().await.none_if_busy()?.map_or_else(busy, Hold::reply_for_set))
             }));
         }
         let mutex = self.mutex(&names.get_item(0)?, options)?;
         Ok(until_exit(self.connected(), async move {
-            Ok(mutex.try_lock().await?.map_or_else(busy, |it| Hold::reply(it, None)))
+            Ok(mutex.try_lock().await.none_if_busy()?.map_or_else(busy, |it| Hold::reply(it, None)))
         }))
     }
 

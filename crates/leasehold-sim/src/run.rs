@@ -6,6 +6,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use leasehold::NoneIfBusy;
 use leasehold::clock::{now, sleep, timeout_at};
 
 use crate::backend::{self, Layout, backends};
@@ -149,7 +150,7 @@ async fn storm(layout: Layout) {
 async fn age_last_tokens(process: &Rc<Process>) {
     let using = process.run(async |process| {
         for name in plan().names {
-            if let Ok(Some(guard)) = process.locks.mutex(*name).ttl(secs(30)).try_lock().await {
+            if let Ok(guard) = process.locks.mutex(*name).ttl(secs(30)).try_lock().await {
                 drop(checks::Belief::of(&guard, &process.layout).grant());
             }
         }
@@ -296,7 +297,7 @@ async fn inspect(crowd: &Crowd, operator: &Rc<Process>) {
     let last_call = pick(&crowd.processes()).run(async move |process| {
         // A TTL that a grace keeps short leaves one request too little time to find its connection silent.
         let mutex = process.locks.mutex(name).ttl(ttl).wait_for_store(ttl < secs(10));
-        match mutex.lock_for(limit).await {
+        match mutex.lock_for(limit).await.none_if_busy() {
             Ok(Some(guard)) => drop(checks::Belief::of(&guard, &process.layout).grant()),
             Ok(None) => fail(Violation::Stall, format!("{name} never becomes free")),
             Err(error) => fail(Violation::NeedlessError, format!("after the last fault: {error:?}")),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use leasehold::clock::sleep;
-use leasehold::{Mode, Mutex};
+use leasehold::{Mode, Mutex, NoneIfBusy};
 
 use crate::backend::backends;
 use crate::checks::Belief;
@@ -211,7 +211,7 @@ impl Program {
 /// Returns whether the call was served.
 async fn call(mutex: &Mutex, work: Duration, process: &Process) -> leasehold::Result<bool> {
     report::update(|report| report.calls += 1);
-    let Some(guard) = mutex.lock_for(LIMIT).await? else { return Ok(false) };
+    let Some(guard) = mutex.lock_for(LIMIT).await.none_if_busy()? else { return Ok(false) };
     let _believed = Belief::of(&guard, &process.layout).grant();
     sleep(work).await;
     Ok(true)

@@ -5,7 +5,7 @@
 use std::io::Write;
 use std::time::Duration;
 
-use leasehold::Locks;
+use leasehold::{Locks, NoneIfBusy};
 
 /// Runs the example on `locks` and prints to `out`.
 pub(crate) async fn obtain_refresh(
@@ -15,8 +15,7 @@ pub(crate) async fn obtain_refresh(
 ) -> Result<(), Box<dyn std::error::Error>> {
     let mutex = locks.mutex("my-key").ttl(ttl).renew(false); // no automatic renewal
 
-    // A busy lock is not an error.
-    let Some(lock) = mutex.try_lock().await? else {
+    let Some(lock) = mutex.try_lock().await.none_if_busy()? else {
         writeln!(out, "Could not obtain lock!")?;
         return Ok(());
     };

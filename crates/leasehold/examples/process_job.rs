@@ -10,6 +10,7 @@ mod common;
 use std::process::ExitCode;
 
 use common::{Outcome, Parent, Role, Worker};
+use leasehold::NoneIfBusy;
 
 const WORKERS: u32 = 3;
 const JOBS: [u32; 3] = [17, 18, 19];
@@ -20,7 +21,7 @@ async fn work(worker: &Worker) -> Outcome {
             process(worker, job).await?;
             continue;
         }
-        match worker.locks.mutex(format!("example:job:{job}")).try_lock().await? {
+        match worker.locks.mutex(format!("example:job:{job}")).try_lock().await.none_if_busy()? {
             Some(guard) => {
                 process(worker, job).await?;
                 guard.unlock().await?;

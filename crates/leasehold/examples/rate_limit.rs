@@ -11,8 +11,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use common::{Outcome, Parent, Role, Worker};
-use leasehold::ErrorKind;
 use leasehold::clock::{self, Instant};
+use leasehold::{ErrorKind, NoneIfBusy};
 
 const HOSTS: u32 = 3;
 const USERS: [&str; 2] = ["anna", "ben"];
@@ -45,7 +45,7 @@ async fn handle_requests(host: &Worker) -> Outcome {
 async fn request(host: &Worker, user: &str, interval: Duration) -> Outcome<bool> {
     let mutex = host.locks.mutex(format!("example:rate:{user}")).ttl(interval);
     loop {
-        let Some(guard) = mutex.try_lock().await? else { return Ok(false) };
+        let Some(guard) = mutex.try_lock().await.none_if_busy()? else { return Ok(false) };
         let taken = clock::now();
         // `leak` leaves the lock to expire one interval from now. Do it before the operation: a crash in
         // between then rejects one request too many, whereas the other order could allow one too many.

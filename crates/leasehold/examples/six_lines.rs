@@ -5,7 +5,7 @@
 use std::io::Write;
 use std::time::Duration;
 
-use leasehold::clock;
+use leasehold::{NoneIfBusy, clock};
 
 /// Runs the demonstration on the store at `url`, working for `work` under the lock, and prints to `out`.
 pub(crate) async fn six_lines(
@@ -16,25 +16,23 @@ pub(crate) async fn six_lines(
     let locks = leasehold::connect(url).await?;
     let my_lock = locks.mutex("my_lock").ttl(Duration::from_secs(10));
 
-    let Some(first) = my_lock.try_lock().await? else {
-        return Err("my_lock is already held: is the example running twice?".into());
-    };
+    let first = my_lock.try_lock().await?; // a busy lock is an error
     writeln!(out, "First lock acquired!")?;
 
-    if my_lock.try_lock().await?.is_none() {
+    if my_lock.try_lock().await.none_if_busy()?.is_none() {
         writeln!(
             out,
             "Could not get a second lock which is as expected this is where you would force the request out."
         )?;
     }
     clock::sleep(work).await;
-    if my_lock.try_lock().await?.is_none() {
+    if my_lock.try_lock().await.none_if_busy()?.is_none() {
         writeln!(out, "Still could not get the third lock since the first lock is still set.")?;
     }
     first.unlock().await?;
     writeln!(out, "First lock released!")?;
 
-    if let Some(fourth) = my_lock.try_lock().await? {
+    if let Some(fourth) = my_lock.try_lock().await.none_if_busy()? {
         writeln!(out, "Forth Lock acquired!")?;
         fourth.unlock().await?;
         writeln!(out, "Forth Lock released!")?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use leasehold::clock::{self, Instant};
 use leasehold::store::Name;
-use leasehold::{Error, Guard, GuardSet, Locks, Mode, Status};
+use leasehold::{Error, ErrorKind, Guard, GuardSet, Locks, Mode, Status};
 
 use super::grace::Deadline;
 use super::reporter::Reporter;
@@ -63,11 +63,11 @@ pub(super) async fn take(
                 tried = mutex.options(deadline.postponing(lock.options.clone())).try_lock().await;
             }
             match tried {
-                Ok(Some(number)) => {
+                Ok(number) => {
                     guard.push(number);
                     taken += 1;
                 }
-                Ok(None) => {}
+                Err(error) if error.kind() == ErrorKind::Busy => {}
                 Err(error) if lock.outlasts(&error) && clock::now() < soonest.max(deadline.at()) => break,
                 Err(error) => return Err(error),
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use leasehold::internal::{GraceWait, waiting_out_grace};
-use leasehold::{ErrorKind, Fairness, Guard, GuardSet, LockOptions, Mode, Mutex, Owner, Result};
+use leasehold::{ErrorKind, Fairness, Guard, GuardSet, LockOptions, Mode, Mutex, NoneIfBusy, Owner, Result};
 
 use super::crowd::{Crowd, cancellable, choose_mode, interrupted};
 use super::holder::hold;
@@ -89,8 +89,8 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
     let (one, began) = (|guard: Option<Guard>| Vec::from_iter(guard), elapsed());
     let (limit, asking) = (choose_limit(style), begin_asking(style, name, mode));
     let outcome = match style {
-        Style::Try => cancellable(mutex.try_lock()).await.map(|it| it.map(one)),
-        Style::Limited => cancellable(mutex.lock_for(limit)).await.map(|it| it.map(one)),
+        Style::Try => cancellable(mutex.try_lock()).await.map(|it| it.none_if_busy().map(one)),
+        Style::Limited => cancellable(mutex.lock_for(limit)).await.map(|it| it.none_if_busy().map(one)),
         Style::Endless => cancellable(in_order(process, mutex, name, mode)).await.map(|it| Ok(vec![it?])),
         Style::Campaign => {
             let election = process.locks.election(name).options(options);
@@ -200,7 +200,7 @@ async fn nest(crowd: &Rc<Crowd>, process: &Rc<Process>, options: &LockOptions) -
     let (is_waiting, waited) = tokio::sync::oneshot::channel::<()>();
     let inner = async {
         // Not every store detects a cycle.
-        let outcome = cancellable(mutex(1 - first).lock_for(secs(2))).await;
+        let outcome = cancellable(mutex(1 - first).lock_for(secs(2))).await.map(NoneIfBusy::none_if_busy);
         drop(is_waiting);
         match outcome {
             Some(Ok(Some(guard))) => return hold(crowd, process, guard).await,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leasehold::{Guard, GuardSet, Mode, Released, Result, Status};
+use leasehold::{Guard, GuardSet, Mode, NoneIfBusy, Released, Result, Status};
 
 use super::late::polled_late;
 use super::{Day, settling_time};
@@ -72,16 +72,16 @@ async fn lock(process: &Process, names: &[&str], mode: Mode, style: Style) -> Re
     let [name] = names else {
         let set = locks.all(names).mode(mode).options(options);
         let guards = match style {
-            Style::Try => set.try_lock().await?,
-            Style::Limited(limit) => set.lock_for(limit).await?,
+            Style::Try => set.try_lock().await.none_if_busy()?,
+            Style::Limited(limit) => set.lock_for(limit).await.none_if_busy()?,
             Style::Endless => Some(set.lock().await?),
         };
         return Ok(guards.map(GuardSet::into_guards));
     };
     let mutex = locks.mutex(name).mode(mode).options(options.clone());
     let guard = match style {
-        Style::Try => mutex.try_lock().await?,
-        Style::Limited(limit) => mutex.lock_for(limit).await?,
+        Style::Try => mutex.try_lock().await.none_if_busy()?,
+        Style::Limited(limit) => mutex.lock_for(limit).await.none_if_busy()?,
         Style::Endless if mode == Mode::Exclusive && chance(0.2) => {
             Some(locks.election(name).options(options).campaign().await?)
         }

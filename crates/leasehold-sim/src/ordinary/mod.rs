@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use leasehold::NoneIfBusy;
 use leasehold::clock::sleep;
 
 use self::wants::Wants;
@@ -120,7 +121,7 @@ async fn live(layout: Layout) {
 }
 
 async fn try_first(process: &Process, name: &str) {
-    match process.locks.mutex(name).ttl(plan().ttl).try_lock().await {
+    match process.locks.mutex(name).ttl(plan().ttl).try_lock().await.none_if_busy() {
         Ok(Some(_)) => {}
         Ok(None) => fail(Violation::FalseBusy, format!("{name} has never been locked")),
         Err(error) => fail(Violation::NeedlessError, format!("the first call: {error:?}")),

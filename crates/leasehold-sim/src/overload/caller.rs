@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leasehold::clock::sleep;
-use leasehold::{ErrorKind, Fairness, Guard, Mode, Mutex, Result, Retry};
+use leasehold::{ErrorKind, Fairness, Guard, Mode, Mutex, NoneIfBusy, Result, Retry};
 
 use super::Style;
 use super::progress::Progress;
@@ -62,14 +62,12 @@ impl Call {
     }
 
     async fn lock(self, mutex: Mutex) -> Result<Option<Guard>> {
-        match self.style {
+        let outcome = match self.style {
             Style::Timeout => mutex.lock_for(self.limit).await,
             Style::LocalFirst => mutex.fairness(Fairness::LocalFirst { max: 3 }).lock_for(self.limit).await,
-            Style::Retries => match mutex.retry(Retry::constant(self.limit / 5).at_most(5)).lock().await {
-                Err(error) if error.kind() == ErrorKind::Busy => Ok(None),
-                outcome => outcome.map(Some),
-            },
-        }
+            Style::Retries => mutex.retry(Retry::constant(self.limit / 5).at_most(5)).lock().await,
+        };
+        outcome.none_if_busy()
     }
 
     async fn hold(self, guard: Guard, process: &Process, progress: &Progress) {

@@ -4,9 +4,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leasehold::Guard;
 use leasehold::clock::sleep;
 use leasehold::store::Name;
+use leasehold::{Guard, NoneIfBusy};
 
 use crate::backend::backends;
 use crate::machine::elapsed;
@@ -49,7 +49,7 @@ async fn unlock(process: &Rc<Process>, guard: Guard) {
 /// Starts a call, which returns whether it got the lock.
 fn wait(name: &'static str, process: &Rc<Process>, limit: Duration) -> impl Future<Output = bool> + use<> {
     process.run(async move |it| {
-        let outcome = it.locks.mutex(name).ttl(TTL).lock_for(limit).await;
+        let outcome = it.locks.mutex(name).ttl(TTL).lock_for(limit).await.none_if_busy();
         outcome.expect("a majority is up").is_some()
     })
 }

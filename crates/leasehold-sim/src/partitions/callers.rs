@@ -5,7 +5,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use leasehold::clock::{now, sleep, timeout_at};
-use leasehold::{Guard, Loss, Released, Status};
+use leasehold::{Guard, Loss, NoneIfBusy, Released, Status};
 
 use crate::machine::{Machine, elapsed};
 use crate::process::Process;
@@ -133,7 +133,7 @@ impl Callers {
     /// Fails the run if another guard has this lock.
     pub(crate) async fn lock(&self, process: &Process, name: &str, limit: Duration) -> Option<Rc<Guard>> {
         report::update(|report| report.calls += 1);
-        let guard = match process.locks.mutex(name).ttl(self.ttl).lock_for(limit).await {
+        let guard = match process.locks.mutex(name).ttl(self.ttl).lock_for(limit).await.none_if_busy() {
             Ok(guard) => Rc::new(guard?),
             Err(error) => {
                 trace!("FAILS {error}");

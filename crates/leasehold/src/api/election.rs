@@ -77,29 +77,22 @@ impl Election {
         async move { Ok(election.begin(election.mutex.lock().await?)) }
     }
 
-    /// Becomes the leader if there is none, and returns `None` otherwise.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Becomes the leader if there is none, and fails with `Busy` otherwise.
     ///
     /// # Errors
     /// As [`Mutex::try_lock`].
-    pub fn try_campaign(&self) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+    pub fn try_campaign(&self) -> impl Future<Output = Result<Guard>> + Send + use<> {
         let election = self.clone();
-        async move { Ok(election.mutex.try_lock().await?.map(|term| election.begin(term))) }
+        async move { Ok(election.begin(election.mutex.try_lock().await?)) }
     }
 
-    /// Waits up to `timeout` to become the leader, and then returns `None`.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Waits up to `timeout` to become the leader, and then fails with `Busy`.
     ///
     /// # Errors
     /// As [`Mutex::lock_for`].
-    pub fn campaign_for(
-        &self,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+    pub fn campaign_for(&self, timeout: Duration) -> impl Future<Output = Result<Guard>> + Send + use<> {
         let election = self.clone();
-        async move { Ok(election.mutex.lock_for(timeout).await?.map(|term| election.begin(term))) }
+        async move { Ok(election.begin(election.mutex.lock_for(timeout).await?)) }
     }
 
     fn begin(&self, term: Guard) -> Guard {

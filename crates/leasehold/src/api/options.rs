@@ -207,7 +207,7 @@ macro_rules! option_methods {
             })
         }
 
-        /// Limits the wait for the lock: `lock` then fails with `Busy`, and `lock_for` returns `None`. Zero
+        /// Limits the wait for the lock: the call then fails with `Busy`. Zero
         /// means a single attempt. Any other limit shorter than the store's response time results in
         /// `Unknown`, even if the lock is free. `lock_for` takes the shorter of this limit and its own.
         /// The default [grace period](crate#the-grace-period) does not count towards the limit.

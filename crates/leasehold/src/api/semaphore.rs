@@ -26,7 +26,7 @@ use crate::types::{Mode, Result};
 /// let resizing = locks.semaphore("resize", 3);
 /// let _two = resizing.acquire_many(2).await?;
 /// let _one = resizing.acquire().await?;
-/// assert!(resizing.try_acquire().await?.is_none());
+/// assert_eq!(resizing.try_acquire().await.unwrap_err().kind(), leasehold::ErrorKind::Busy);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -54,26 +54,19 @@ impl Semaphore {
         self.taking(1).lock()
     }
 
-    /// Acquires a permit if one is free and no claim is waiting, and returns `None` otherwise.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Acquires a permit if one is free and no claim is waiting, and fails with `Busy` otherwise.
     ///
     /// # Errors
     /// As [`Mutex::try_lock`].
-    pub fn try_acquire(&self) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+    pub fn try_acquire(&self) -> impl Future<Output = Result<Guard>> + Send + use<> {
         self.taking(1).try_lock()
     }
 
-    /// Waits up to `timeout` for a permit, and then returns `None`.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Waits up to `timeout` for a permit, and then fails with `Busy`.
     ///
     /// # Errors
     /// As [`Mutex::lock_for`].
-    pub fn acquire_for(
-        &self,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+    pub fn acquire_for(&self, timeout: Duration) -> impl Future<Output = Result<Guard>> + Send + use<> {
         self.taking(1).lock_for(timeout)
     }
 
@@ -103,19 +96,15 @@ impl Semaphore {
         self.taking(count).lock()
     }
 
-    /// Acquires `count` permits if that many are free and no claim is waiting, and returns `None` otherwise.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Acquires `count` permits if that many are free and no claim is waiting, and fails with `Busy` otherwise.
     ///
     /// # Errors
     /// As [`Mutex::try_lock`]; `Invalid` unless `count` is between 1 and the limit.
-    pub fn try_acquire_many(&self, count: u32) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+    pub fn try_acquire_many(&self, count: u32) -> impl Future<Output = Result<Guard>> + Send + use<> {
         self.taking(count).try_lock()
     }
 
-    /// Waits up to `timeout` for `count` permits, and then returns `None`.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Waits up to `timeout` for `count` permits, and then fails with `Busy`.
     ///
     /// # Errors
     /// As [`Mutex::lock_for`]; `Invalid` unless `count` is between 1 and the limit.
@@ -123,7 +112,7 @@ impl Semaphore {
         &self,
         count: u32,
         timeout: Duration,
-    ) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+    ) -> impl Future<Output = Result<Guard>> + Send + use<> {
         self.taking(count).lock_for(timeout)
     }
 

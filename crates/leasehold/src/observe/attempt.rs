@@ -312,7 +312,7 @@ impl Attempt<'_> {
     }
 
     /// Records that the lock stayed busy, and returns the explanation.
-    pub(crate) fn end_busy(&mut self, name: Option<&Name>, holder: Option<Holder>) -> BusyReport {
+    pub(crate) fn end_busy(&mut self, name: Option<&Name>, holder: Option<Box<Holder>>) -> BusyReport {
         if let (Some(name), Some(holder)) = (name, &holder) {
             self.observer.found_busy(name, holder);
         }

@@ -121,7 +121,7 @@ impl Observer {
         }
     }
 
-    /// Warns, once, of a busy lock that may be no lock at all. A `try_lock` has no error that could say so.
+    /// Warns, once, of a busy lock that may be no lock at all. Most callers of `try_lock` discard its `Busy` error.
     pub(crate) fn found_busy(&self, name: &Name, holder: &Holder) {
         let any_key = || holder.quotes_value.then(|| format!("the lock is held by {holder}"));
         if let Some(warning) = holder.data_key_warning(&self.location).map(String::from).or_else(any_key) {

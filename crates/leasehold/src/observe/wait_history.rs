@@ -150,7 +150,7 @@ impl WaitHistory {
 /// Why an acquisition did not get the lock: the holder, and a summary of the wait if there was one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BusyReport {
-    pub(crate) holder: Option<Holder>,
+    pub(crate) holder: Option<Box<Holder>>,
     /// When the wait began, if there was one.
     pub(crate) started: Option<Instant>,
     /// The largest number of waiters that were seen ahead.
@@ -162,8 +162,8 @@ pub(crate) struct BusyReport {
 
 impl BusyReport {
     /// `holder` defaults to the last one seen.
-    pub(super) fn new(history: &WaitHistory, holder: Option<Holder>, now: Instant) -> Self {
-        let seen = || history.holder.as_ref().map(|seen| seen.holder.clone());
+    pub(super) fn new(history: &WaitHistory, holder: Option<Box<Holder>>, now: Instant) -> Self {
+        let seen = || history.holder.as_ref().map(|seen| Box::new(seen.holder.clone()));
         Self {
             holder: holder.or_else(seen),
             started: Some(history.started),
@@ -180,6 +180,14 @@ impl BusyReport {
             return Err(error);
         }
         Ok(Self { summary: Some(error.what().to_owned()), ..Self::default() })
+    }
+
+    /// The `Busy` error whose message begins with `what`. For a try, this formats nothing.
+    pub(crate) fn into_error(self, what: &'static str) -> Error {
+        match self.summary {
+            None => Error::busy(what, self.holder),
+            Some(_) => Error::new(ErrorKind::Busy, format!("{what}{self}")),
+        }
     }
 
     pub(super) fn plain(&self) -> String {
@@ -222,7 +230,7 @@ impl fmt::Display for BusyReport {
             write!(f, ": held by {holder}")?;
         }
         if let Some(summary) = &self.summary {
-            if self.holder.iter().any(is_this_process) {
+            if self.holder.as_deref().is_some_and(is_this_process) {
                 write!(f, "; {OWN_HOLD}")?;
             }
             write!(f, "; {summary}")?;
@@ -277,7 +285,7 @@ mod tests {
         assert_eq!(report.to_string(), "");
         report.summary = Some("waited 1.0s".into());
         assert_eq!((report.to_string().as_str(), report.plain().as_str()), ("; waited 1.0s", "waited 1.0s"));
-        report.holder = Some(holder(7, 3));
+        report.holder = Some(Box::new(holder(7, 3)));
         assert_eq!(report.to_string(), ": held by another claim, token 7, 3000 ms left; waited 1.0s");
         let mut view = LockView::free(Name::new("a").unwrap());
         let wall = Duration::from_secs(100);

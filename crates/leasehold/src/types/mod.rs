@@ -11,7 +11,7 @@ mod request;
 mod status;
 pub(crate) mod text;
 
-pub use error::{Error, ErrorKind, Result};
+pub use error::{Error, ErrorKind, NoneIfBusy, Result};
 #[allow(unused_imports, reason = "only the stores with a server connect")]
 pub(crate) use error::{NO_THREAD, is_shortage};
 pub(crate) use error::{Setback, ULIMIT_ADVICE};

@@ -334,6 +334,8 @@ fn branches(margin: &str, left: usize) -> (String, String) {
 
 #[cfg(test)]
 mod tests {
+    use leasehold::NoneIfBusy;
+
     use std::sync::Arc;
 
     use leasehold::{Guard, Locks, Owner, stores::memory::MemoryStore};
@@ -357,7 +359,7 @@ mod tests {
                 if !names.contains(name) {
                     names.push(name);
                 }
-                if let Some(guard) = mutex.try_lock().await.unwrap() {
+                if let Some(guard) = mutex.try_lock().await.none_if_busy().unwrap() {
                     guards.push(guard);
                     continue;
                 }

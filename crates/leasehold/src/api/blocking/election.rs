@@ -43,26 +43,22 @@ impl Election {
         block_on(self.0.campaign()).map(Guard)
     }
 
-    /// Becomes the leader if there is none, and returns `None` otherwise.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Becomes the leader if there is none, and fails with `Busy` otherwise.
     ///
     /// # Errors
     /// As [`Election::try_campaign`](crate::Election::try_campaign).
     #[inline]
-    pub fn try_campaign(&self) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.try_campaign())?.map(Guard))
+    pub fn try_campaign(&self) -> Result<Guard> {
+        block_on(self.0.try_campaign()).map(Guard)
     }
 
-    /// Waits up to `timeout` to become the leader, and then returns `None`.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Waits up to `timeout` to become the leader, and then fails with `Busy`.
     ///
     /// # Errors
     /// As [`Election::campaign_for`](crate::Election::campaign_for).
     #[inline]
-    pub fn campaign_for(&self, timeout: Duration) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.campaign_for(timeout))?.map(Guard))
+    pub fn campaign_for(&self, timeout: Duration) -> Result<Guard> {
+        block_on(self.0.campaign_for(timeout)).map(Guard)
     }
 
     /// Runs `work` whenever this candidate leads. Once it finishes within a term, resigns and returns its

@@ -25,7 +25,7 @@ pub fn connect(url: &str) -> Result<Locks> {
 /// ```
 /// let locks = leasehold::blocking::connect("memory:")?;
 /// let _guard = locks.mutex("bill").lock()?;
-/// assert!(locks.clone().mutex("bill").try_lock()?.is_none());
+/// assert_eq!(locks.clone().mutex("bill").try_lock().unwrap_err().kind(), leasehold::ErrorKind::Busy);
 /// # Ok::<(), leasehold::Error>(())
 /// ```
 #[derive(Clone, Debug)]

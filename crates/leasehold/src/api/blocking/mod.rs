@@ -7,7 +7,7 @@
 //! ```
 //! let locks = leasehold::blocking::connect("memory:")?;
 //! let guard = locks.mutex("report").lock()?;
-//! assert!(locks.mutex("report").try_lock()?.is_none());
+//! assert_eq!(locks.mutex("report").try_lock().unwrap_err().kind(), leasehold::ErrorKind::Busy);
 //! guard.unlock()?;
 //! # Ok::<(), leasehold::Error>(())
 //! ```

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Guard;
 use super::executor::block_on;
 use crate::api::options::{LockOptions, option_methods};
-use crate::types::{Handle, Mode, Result};
+use crate::types::{Handle, Mode, NoneIfBusy, Result};
 
 /// A handle to a named lock; see [`leasehold::Mutex`](crate::Mutex).
 ///
@@ -41,13 +41,13 @@ impl Mutex {
         block_on(self.0.lock()).map(Guard)
     }
 
-    /// Acquires the lock if it is free. Match on the `Some`: `None` means that it is busy.
+    /// Acquires the lock if it is free, and fails with `Busy` otherwise.
     ///
     /// # Errors
     /// As [`Mutex::try_lock`](crate::Mutex::try_lock).
     #[inline]
-    pub fn try_lock(&self) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.try_lock())?.map(Guard))
+    pub fn try_lock(&self) -> Result<Guard> {
+        block_on(self.0.try_lock()).map(Guard)
     }
 
     /// Continues a hold that another process has handed over.
@@ -58,13 +58,13 @@ impl Mutex {
         block_on(self.0.take_over(handle)).map(Guard)
     }
 
-    /// Waits up to `timeout` for the lock. Match on the `Some`: `None` means that it stayed busy.
+    /// Waits up to `timeout` for the lock, and then fails with `Busy`.
     ///
     /// # Errors
     /// As [`Mutex::lock_for`](crate::Mutex::lock_for).
     #[inline]
-    pub fn lock_for(&self, timeout: Duration) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.lock_for(timeout))?.map(Guard))
+    pub fn lock_for(&self, timeout: Duration) -> Result<Guard> {
+        block_on(self.0.lock_for(timeout)).map(Guard)
     }
 
     /// Waits for the lock, runs `work`, and releases the lock. A thread cannot be cancelled, so long-running
@@ -83,7 +83,7 @@ impl Mutex {
     /// # Errors
     /// As [`Mutex::try_run`](crate::Mutex::try_run).
     pub fn try_run<T>(&self, work: impl FnOnce(&Guard) -> T) -> Result<Option<T>> {
-        self.try_lock()?.map(|guard| run_holding(&self.0, guard, work)).transpose()
+        self.try_lock().none_if_busy()?.map(|guard| run_holding(&self.0, guard, work)).transpose()
     }
 }
 

@@ -37,26 +37,22 @@ impl RwLock {
         block_on(self.0.read()).map(Guard)
     }
 
-    /// Acquires a read lock, or returns `None` if it would have to wait.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Acquires a read lock, or fails with `Busy` if it would have to wait.
     ///
     /// # Errors
     /// As [`RwLock::try_read`](crate::RwLock::try_read).
     #[inline]
-    pub fn try_read(&self) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.try_read())?.map(Guard))
+    pub fn try_read(&self) -> Result<Guard> {
+        block_on(self.0.try_read()).map(Guard)
     }
 
-    /// Waits up to `timeout` for a read lock, and then returns `None`.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Waits up to `timeout` for a read lock, and then fails with `Busy`.
     ///
     /// # Errors
     /// As [`RwLock::read_for`](crate::RwLock::read_for).
     #[inline]
-    pub fn read_for(&self, timeout: Duration) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.read_for(timeout))?.map(Guard))
+    pub fn read_for(&self, timeout: Duration) -> Result<Guard> {
+        block_on(self.0.read_for(timeout)).map(Guard)
     }
 
     /// Waits for a read lock, runs `work`, and releases the lock. Long-running work should check
@@ -77,26 +73,22 @@ impl RwLock {
         block_on(self.0.write()).map(Guard)
     }
 
-    /// Acquires the write lock, or returns `None` if it would have to wait.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Acquires the write lock, or fails with `Busy` if it would have to wait.
     ///
     /// # Errors
     /// As [`RwLock::try_write`](crate::RwLock::try_write).
     #[inline]
-    pub fn try_write(&self) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.try_write())?.map(Guard))
+    pub fn try_write(&self) -> Result<Guard> {
+        block_on(self.0.try_write()).map(Guard)
     }
 
-    /// Waits up to `timeout` for the write lock, and then returns `None`.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Waits up to `timeout` for the write lock, and then fails with `Busy`.
     ///
     /// # Errors
     /// As [`RwLock::write_for`](crate::RwLock::write_for).
     #[inline]
-    pub fn write_for(&self, timeout: Duration) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.write_for(timeout))?.map(Guard))
+    pub fn write_for(&self, timeout: Duration) -> Result<Guard> {
+        block_on(self.0.write_for(timeout)).map(Guard)
     }
 
     /// Waits for the write lock, runs `work`, and releases the lock. Long-running work should check

@@ -6,7 +6,7 @@ use super::Guard;
 use super::executor::block_on;
 use super::mutex::run_holding;
 use crate::api::options::{LockOptions, option_methods};
-use crate::types::Result;
+use crate::types::{NoneIfBusy, Result};
 
 /// A handle to a named set of permits; see [`leasehold::Semaphore`](crate::Semaphore).
 ///
@@ -36,26 +36,22 @@ impl Semaphore {
         block_on(self.0.acquire()).map(Guard)
     }
 
-    /// Acquires a permit if one is free and no claim is waiting, and returns `None` otherwise.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Acquires a permit if one is free and no claim is waiting, and fails with `Busy` otherwise.
     ///
     /// # Errors
     /// As [`Semaphore::try_acquire`](crate::Semaphore::try_acquire).
     #[inline]
-    pub fn try_acquire(&self) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.try_acquire())?.map(Guard))
+    pub fn try_acquire(&self) -> Result<Guard> {
+        block_on(self.0.try_acquire()).map(Guard)
     }
 
-    /// Waits up to `timeout` for a permit, and then returns `None`.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Waits up to `timeout` for a permit, and then fails with `Busy`.
     ///
     /// # Errors
     /// As [`Semaphore::acquire_for`](crate::Semaphore::acquire_for).
     #[inline]
-    pub fn acquire_for(&self, timeout: Duration) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.acquire_for(timeout))?.map(Guard))
+    pub fn acquire_for(&self, timeout: Duration) -> Result<Guard> {
+        block_on(self.0.acquire_for(timeout)).map(Guard)
     }
 
     /// Waits for a permit, runs `work`, and releases it. Long-running work should check [`Guard::status`]
@@ -74,7 +70,7 @@ impl Semaphore {
     /// # Errors
     /// As [`Semaphore::try_run`](crate::Semaphore::try_run).
     pub fn try_run<T>(&self, work: impl FnOnce(&Guard) -> T) -> Result<Option<T>> {
-        self.try_acquire()?.map(|permit| run_holding(&self.0.mutex, permit, work)).transpose()
+        self.try_acquire().none_if_busy()?.map(|permit| run_holding(&self.0.mutex, permit, work)).transpose()
     }
 
     /// Waits for `count` permits, which are granted and released together.
@@ -86,26 +82,22 @@ impl Semaphore {
         block_on(self.0.acquire_many(count)).map(Guard)
     }
 
-    /// Acquires `count` permits if that many are free and no claim is waiting, and returns `None` otherwise.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Acquires `count` permits if that many are free and no claim is waiting, and fails with `Busy` otherwise.
     ///
     /// # Errors
     /// As [`Semaphore::try_acquire_many`](crate::Semaphore::try_acquire_many).
     #[inline]
-    pub fn try_acquire_many(&self, count: u32) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.try_acquire_many(count))?.map(Guard))
+    pub fn try_acquire_many(&self, count: u32) -> Result<Guard> {
+        block_on(self.0.try_acquire_many(count)).map(Guard)
     }
 
-    /// Waits up to `timeout` for `count` permits, and then returns `None`.
-    ///
-    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    /// Waits up to `timeout` for `count` permits, and then fails with `Busy`.
     ///
     /// # Errors
     /// As [`Semaphore::acquire_many_for`](crate::Semaphore::acquire_many_for).
     #[inline]
-    pub fn acquire_many_for(&self, count: u32, timeout: Duration) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.acquire_many_for(count, timeout))?.map(Guard))
+    pub fn acquire_many_for(&self, count: u32, timeout: Duration) -> Result<Guard> {
+        block_on(self.0.acquire_many_for(count, timeout)).map(Guard)
     }
 
     /// Waits for `count` permits, runs `work`, and releases them. Long-running work should check

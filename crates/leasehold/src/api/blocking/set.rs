@@ -11,7 +11,7 @@ use crate::api::run::RunOutcome;
 use crate::api::set::LostLock;
 use crate::clock::Instant;
 use crate::store::lease::{Loss, Status};
-use crate::types::{FencingToken, Mode, Name, Released, Result};
+use crate::types::{FencingToken, Mode, Name, NoneIfBusy, Released, Result};
 
 /// A handle to several locks that are acquired together; see [`leasehold::MutexSet`](crate::MutexSet).
 ///
@@ -47,22 +47,22 @@ impl MutexSet {
         block_on(self.0.lock()).map(GuardSet)
     }
 
-    /// Acquires the locks if all are free. Match on the `Some`: `None` means that one is busy.
+    /// Acquires the locks if all are free, and fails with `Busy` otherwise.
     ///
     /// # Errors
     /// As [`MutexSet::try_lock`](crate::MutexSet::try_lock).
     #[inline]
-    pub fn try_lock(&self) -> Result<Option<GuardSet>> {
-        Ok(block_on(self.0.try_lock())?.map(GuardSet))
+    pub fn try_lock(&self) -> Result<GuardSet> {
+        block_on(self.0.try_lock()).map(GuardSet)
     }
 
-    /// Waits up to `timeout` for all the locks. Match on the `Some`: `None` means that one stayed busy.
+    /// Waits up to `timeout` for all the locks, and then fails with `Busy`.
     ///
     /// # Errors
     /// As [`MutexSet::lock_for`](crate::MutexSet::lock_for).
     #[inline]
-    pub fn lock_for(&self, timeout: Duration) -> Result<Option<GuardSet>> {
-        Ok(block_on(self.0.lock_for(timeout))?.map(GuardSet))
+    pub fn lock_for(&self, timeout: Duration) -> Result<GuardSet> {
+        block_on(self.0.lock_for(timeout)).map(GuardSet)
     }
 
     /// Waits for all the locks, runs `work`, and releases them. A thread cannot be cancelled, so long-running
@@ -81,7 +81,10 @@ impl MutexSet {
     /// # Errors
     /// As [`MutexSet::try_run`](crate::MutexSet::try_run).
     pub fn try_run<T>(&self, work: impl FnOnce(&GuardSet) -> T) -> Result<Option<T>> {
-        self.try_lock()?.map(|guards| self.0.protected(guards.run_naming_loss(work))).transpose()
+        self.try_lock()
+            .none_if_busy()?
+            .map(|guards| self.0.protected(guards.run_naming_loss(work)))
+            .transpose()
     }
 }
 

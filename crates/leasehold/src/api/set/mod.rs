@@ -29,7 +29,7 @@ use crate::clock::collections::{HashMap, HashSet};
 use crate::observe::BusyReport;
 use crate::store::grace::GraceWait;
 use crate::store::lease::Status;
-use crate::types::{Error, ErrorKind, Fairness, InvalidName, Mode, Name, Result, Setback};
+use crate::types::{Error, ErrorKind, Fairness, InvalidName, Mode, Name, NoneIfBusy, Result, Setback};
 pub use guards::GuardSet;
 pub(super) use guards::LostLock;
 use guards::join_unconstrained;
@@ -43,6 +43,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 /// 2. it is handed one lock, has no time to claim the next, and releases the first;
 /// 3. so does every waiter behind it, and no set is ever complete.
 const OVERTIME: Duration = Duration::from_millis(100);
+const GAVE_UP: &str = "gave up waiting for a lock of the set";
+const IS_BUSY: &str = "a lock of the set is busy";
 
 /// A handle to several locks that are acquired together, all or nothing. Created by
 /// [`Locks::all`](crate::Locks::all), without I/O.
@@ -63,7 +65,7 @@ const OVERTIME: Duration = Duration::from_millis(100);
 /// # let locks = leasehold::connect("memory:").await?;
 /// let accounts = locks.all(["lock:account:17", "lock:account:3"]);
 /// let guards = accounts.lock().await?;
-/// assert!(locks.mutex("lock:account:3").try_lock().await?.is_none());
+/// assert_eq!(locks.mutex("lock:account:3").try_lock().await.unwrap_err().kind(), leasehold::ErrorKind::Busy);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -120,42 +122,34 @@ impl MutexSet {
     pub fn lock(&self) -> impl Future<Output = Result<GuardSet>> + Send + use<> {
         let set = self.clone();
         async move {
-            match set.acquire(Some(&set.template.options.retry), Instant::FAR).await? {
-                Ok(guards) => Ok(guards),
-                Err(Busy(name, report)) => {
-                    let message = format!("gave up waiting for a lock of the set{report}");
-                    let error = set.error(ErrorKind::Busy, message);
-                    Err(name.iter().fold(error, Error::for_name))
-                }
-            }
+            let acquired = set.acquire(Some(&set.template.options.retry), Instant::FAR).await?;
+            acquired.map_err(|busy| set.busy_error(GAVE_UP, busy))
         }
     }
 
-    /// Acquires the locks if all are free, and returns `None` otherwise: match on the `Some`, as with
-    /// [`Mutex::try_lock`]. Never queues, and waits only where that does. Before returning `None` it spends up to
-    /// 100 ms releasing the locks that were granted.
+    /// Acquires the locks if all are free, and fails with `Busy` otherwise. Never queues, and waits only where
+    /// [`Mutex::try_lock`] does. Before failing, it spends up to 100 ms releasing the locks that were granted.
     ///
     /// # Errors
-    /// As [`lock`](Self::lock), but never `Busy`.
+    /// As [`Mutex::try_lock`]. After an error none of the locks is held.
     ///
     /// # Cancel safety
     /// As [`lock`](Self::lock).
     ///
     /// # Round trips
     /// As many as for one lock; one more if one is busy.
-    pub fn try_lock(&self) -> impl Future<Output = Result<Option<GuardSet>>> + Send + use<> {
+    pub fn try_lock(&self) -> impl Future<Output = Result<GuardSet>> + Send + use<> {
         let set = self.clone();
-        async move { Ok(set.acquire(None, Instant::FAR).await?.ok()) }
+        async move { set.acquire(None, Instant::FAR).await?.map_err(|busy| set.busy_error(IS_BUSY, busy)) }
     }
 
-    /// Waits up to `timeout` for all the locks, trying each at least once. Returns `None` on timeout: match
-    /// on the `Some`, as with [`Mutex::lock_for`].
+    /// Waits up to `timeout` for all the locks, trying each at least once, and then fails with `Busy`.
     ///
     /// A set that gets one lock at the last moment has up to 100 ms more to try the others, but does not queue for
     /// them. With the time to leave a queue, it may therefore return its guards up to 200 ms after `timeout`.
     ///
     /// # Errors
-    /// As [`lock`](Self::lock), but never `Busy`; `Unavailable` or `Unknown` if the wait ends during an outage,
+    /// As [`lock`](Self::lock); `Unavailable` or `Unknown` if the wait ends during an outage,
     /// or before the store has replied.
     ///
     /// # Cancel safety
@@ -163,17 +157,15 @@ impl MutexSet {
     ///
     /// # Round trips
     /// As [`lock`](Self::lock).
-    pub fn lock_for(
-        &self,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<Option<GuardSet>>> + Send + use<> {
+    pub fn lock_for(&self, timeout: Duration) -> impl Future<Output = Result<GuardSet>> + Send + use<> {
         let set = self.clone();
         async move {
             if timeout.is_zero() {
                 return set.try_lock().await;
             }
             let deadline = set.template.clock().now().plus(timeout);
-            Ok(set.acquire(Some(&set.template.options.retry), deadline).await?.ok())
+            let acquired = set.acquire(Some(&set.template.options.retry), deadline).await?;
+            acquired.map_err(|busy| set.busy_error(GAVE_UP, busy))
         }
     }
 
@@ -208,7 +200,7 @@ impl MutexSet {
     pub fn try_run<T>(&self, work: impl AsyncFnOnce(&GuardSet) -> T) -> owned_future!(Result<Option<T>>) {
         let (set, work) = (self.clone(), Box::new(work));
         async move {
-            let Some(guards) = set.try_lock().await? else { return Ok(None) };
+            let Some(guards) = set.try_lock().await.none_if_busy()? else { return Ok(None) };
             set.protected(guards.run_naming_loss(work).await).map(Some)
         }
     }
@@ -436,6 +428,11 @@ impl MutexSet {
         GuardSet { guards: held, keeper: self.template.keeper.clone() }
     }
 
+    fn busy_error(&self, what: &'static str, Busy(name, report): Busy) -> Error {
+        let error = report.into_error(what).on_store(&self.template.location());
+        name.iter().fold(error, Error::for_name)
+    }
+
     fn error(&self, kind: ErrorKind, message: String) -> Error {
         Error::new(kind, message).on_store(&self.template.location())
     }
@@ -443,8 +440,9 @@ impl MutexSet {
 
 /// Like [`MutexSet::try_lock`], for a caller that will otherwise wait until `deadline`, and so takes its turn.
 /// Every grace period fails it, so that the caller can say why it waits.
-pub async fn try_before_waiting(set: &MutexSet, deadline: Instant) -> Result<Option<GuardSet>> {
-    Ok(set.acquire_as(CallKind::AboutToWait(deadline), None, Instant::FAR, &NO_GRACE).await?.ok())
+pub async fn try_before_waiting(set: &MutexSet, deadline: Instant) -> Result<GuardSet> {
+    let acquired = set.acquire_as(CallKind::AboutToWait(deadline), None, Instant::FAR, &NO_GRACE).await?;
+    acquired.map_err(|busy| set.busy_error(IS_BUSY, busy))
 }
 
 /// The lock that was busy, if known, and what is known about its holder.
