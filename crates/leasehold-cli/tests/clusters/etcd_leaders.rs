@@ -6,7 +6,7 @@ use std::time::Duration;
 use leasehold::admin::Handle;
 use leasehold::blocking::{Guard, Locks, connect};
 use leasehold::store::Renewal;
-use leasehold::{Mode, Status, clock};
+use leasehold::{Mode, NoneIfBusy, Status, clock};
 use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::network::{Host, Network};
 use leasehold_chaos::{WAIT_TIMEOUT, eventually, within};
@@ -54,7 +54,7 @@ impl Holders {
         while clock::now() < end {
             assert!(!matches!(self.locks.renew(&self.handle, TTL), Ok(Renewal::Lost)), "the handle is lost");
             for name in self.guards.iter().map(Guard::name).chain([self.handle.name()]) {
-                let Ok(taken) = rival.mutex(name.as_bytes()).try_lock() else { break };
+                let Ok(taken) = rival.mutex(name.as_bytes()).try_lock().none_if_busy() else { break };
                 assert!(taken.is_none(), "a rival has taken {name}");
             }
             pass(Duration::from_secs(1));

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
-use leasehold::Released;
+use leasehold::{NoneIfBusy, Released};
 use leasehold_chaos::network::Network;
 use leasehold_chaos::wall_clock::WallClock;
 use pollster::block_on;
@@ -54,12 +54,12 @@ fn memory_and_sqlite_ignore_clock_jumps() {
         let locks = block_on(leasehold::connect(&url)).unwrap();
         let (mutex, mut last_token) = (locks.mutex("a").ttl(Duration::from_secs(600)).renew(false), 0);
         for offset in [DAY, -DAY, 0] {
-            let guard = block_on(mutex.try_lock()).unwrap().unwrap();
+            let guard = block_on(mutex.try_lock()).unwrap();
             assert!(guard.fencing_token().get() > last_token, "{url}");
             last_token = guard.fencing_token().get();
             clock.set_offset(offset * 1_000_000);
             assert!((wall() - start - offset).abs() < DAY / 2, "the clock has not jumped");
-            assert!(block_on(mutex.try_lock()).unwrap().is_none(), "{url}");
+            assert!(block_on(mutex.try_lock()).none_if_busy().unwrap().is_none(), "{url}");
             assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released, "{url}");
         }
     }

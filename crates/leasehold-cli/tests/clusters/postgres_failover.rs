@@ -1,5 +1,6 @@
 //! A standby is promoted, and the old primary can still commit.
 
+use leasehold::NoneIfBusy;
 use leasehold_chaos::network::{Answer, Network};
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
@@ -54,10 +55,10 @@ fn failover_while_dns_is_down_grants_nothing_on_the_old_primary() {
     new.promote();
     let _silence = net.silence_connections(net.local(), old.host());
     eventually("the remembered address is used", || block_on(guard.extend(WAIT_TIMEOUT)).is_ok());
-    let error = block_on(locks.mutex("free").try_lock()).unwrap_err();
+    let error = block_on(locks.mutex("free").try_lock()).none_if_busy().unwrap_err();
     assert!(error.to_string().contains("DNS lookup"), "{error}");
     net.dns().answer("db", Answer::Records);
-    let _free = block_on(locks.mutex("free").wait_for_store(true).lock_for(WAIT_TIMEOUT)).unwrap().unwrap();
+    let _free = block_on(locks.mutex("free").wait_for_store(true).lock_for(WAIT_TIMEOUT)).unwrap();
     assert_eq!([&old, &new].map(|server| holders(server, "free")), ["0", "1"]);
     block_on(guard.unlock()).unwrap();
     assert_eq!([&old, &new].map(|server| holders(server, "held")), ["1", "0"]);

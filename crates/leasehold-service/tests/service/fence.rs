@@ -150,14 +150,14 @@ async fn open_fenced_transaction_blocks_no_renewal_release_or_grant() {
     let server = PostgresServer::start();
     let url = format!("{}?timeout=20s", server.url());
     let locks = leasehold::connect(&url).await.unwrap();
-    let guard = locks.mutex("bill").try_lock().await.unwrap().unwrap();
+    let guard = locks.mutex("bill").try_lock().await.unwrap();
     let mut open = server.session();
     open.sql(&format!("BEGIN; SELECT leasehold.raise_fence('bill', {})", guard.fencing_token()));
 
     assert!(guard.extend(Duration::from_secs(600)).await.unwrap() > Duration::from_secs(300));
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
     let other = leasehold::connect(&url).await.unwrap();
-    let next = other.mutex("bill").try_lock().await.unwrap().unwrap();
+    let next = other.mutex("bill").try_lock().await.unwrap();
     server.sql("SELECT leasehold.raise_fence('another name', 1)");
 
     // Only the successor's fence waits, and the documented timeout ends that.

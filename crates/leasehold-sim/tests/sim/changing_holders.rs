@@ -56,7 +56,7 @@ fn takeover_whose_lease_ends_before_its_confirmation_gives_no_guard() {
         script(memory.machine, [Delivered, Delivered, Delivered, Slow(ms(1500))]);
         let rival = async {
             sleep(ms(1200)).await;
-            process.locks.mutex("a").try_lock().await.unwrap().expect("the lease is over")
+            process.locks.mutex("a").try_lock().await.expect("the lease is over")
         };
         let (taken, rival) = join(process.locks.mutex("a").ttl(secs(1)).take_over(&handle), rival).await;
         assert_eq!(taken.unwrap_err().kind(), ErrorKind::Lost);

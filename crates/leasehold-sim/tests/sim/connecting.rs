@@ -10,7 +10,7 @@ use leasehold::clock::sleep;
 use leasehold::store::{ClaimId, Name, Store};
 use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
 use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
-use leasehold::{ErrorKind, Released, Result, Status};
+use leasehold::{ErrorKind, NoneIfBusy, Released, Result, Status};
 use leasehold_sim::backend::{Backend, Hold, Layout, add};
 use leasehold_sim::machine::Machine;
 use leasehold_sim::network::Fate::{Delivered, Slow, SlowReply};
@@ -142,7 +142,7 @@ fn postgres_takes_an_old_primary_only_if_the_name_has_no_other_address() {
             set_name("db", Lookup::Finds(vec![second]));
             network::take_down(new.cluster.primary(), secs(600));
             sleep(secs(5)).await;
-            assert!(process.locks.mutex("b").try_lock().await.unwrap().is_some());
+            assert!(process.locks.mutex("b").try_lock().await.none_if_busy().unwrap().is_some());
         })
         .await;
     });
@@ -164,7 +164,7 @@ fn returns_to_the_old_primary(layout: [&'static str; 2], error: std::io::ErrorKi
             }
             network::take_down(new.cluster.primary(), secs(600));
             sleep(secs(5)).await;
-            let outcome = process.locks.mutex("b").try_lock().await;
+            let outcome = process.locks.mutex("b").try_lock().await.none_if_busy();
             assert_eq!(outcome.is_ok(), expected, "{layout:?}, {error:?}: {outcome:?}");
         })
         .await;
@@ -237,13 +237,13 @@ fn only_holders_are_served_without_dns<B: Backend + 'static>(
                 network::silence(process.machine, backend.servers()[0]);
                 sleep(secs(90)).await;
                 assert_eq!(guard.status(), Status::Held);
-                let error = process.locks.mutex("b").try_lock().await.unwrap_err();
+                let error = process.locks.mutex("b").try_lock().await.none_if_busy().unwrap_err();
                 assert_eq!(error.kind(), ErrorKind::Unavailable);
                 assert!(error.to_string().contains("DNS lookup of db"), "{error}");
                 assert_eq!(guard.unlock().await.unwrap(), Released::Released);
                 set_name("db", Lookup::Finds(vec![address]));
                 sleep(secs(10)).await;
-                assert!(process.locks.mutex("a").try_lock().await.unwrap().is_some());
+                assert!(process.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some());
             })
             .await;
         });

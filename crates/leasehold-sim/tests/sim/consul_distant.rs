@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use leasehold::Mode::{self, Exclusive, Shared};
+use leasehold::NoneIfBusy;
 use leasehold::clock::{now, sleep};
 use leasehold::store::Held;
 use leasehold_sim::network;
@@ -33,7 +34,8 @@ fn visit(mode: Mode, count: u64, theirs: Mode) {
         let workers = workers(&scene, count, theirs).await;
         let visits = async move |process: Rc<Process>| {
             for _ in 0..2 {
-                let guard = process.locks.mutex("a").mode(mode).lock_for(secs(8)).await.unwrap();
+                let guard =
+                    process.locks.mutex("a").mode(mode).lock_for(secs(8)).await.none_if_busy().unwrap();
                 let began = now();
                 guard.expect("its turn").unlock().await.unwrap();
                 assert!(now().since(began) < secs(3), "{:?}", now().since(began));
@@ -82,7 +84,7 @@ fn distant_waiter_leaves_in_one_round_trip_while_the_document_changes() {
         let tries = near.run(async move |process| {
             writer.unlock().await.unwrap();
             while !is_over.get() {
-                let guard = process.locks.mutex("a").mode(ONE_OF_THREE).try_lock().await.unwrap().unwrap();
+                let guard = process.locks.mutex("a").mode(ONE_OF_THREE).try_lock().await.unwrap();
                 sleep(ms(50)).await;
                 guard.unlock().await.unwrap();
             }
@@ -111,7 +113,11 @@ fn dead_admitted_waiter_holds_others_back_for_two_seconds() {
             let (reader, mut took) = (process.locks.mutex("a").mode(Shared), Vec::new());
             for waits in [false, true, true] {
                 let began = now();
-                let guard = if waits { reader.lock().await.map(Some) } else { reader.try_lock().await };
+                let guard = if waits {
+                    reader.lock().await.map(Some)
+                } else {
+                    reader.try_lock().await.none_if_busy()
+                };
                 took.push(now().since(began).as_millis() / 100);
                 guard.unwrap().unwrap().unlock().await.unwrap();
             }

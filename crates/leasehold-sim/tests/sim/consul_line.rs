@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use leasehold::clock::{now, sleep, timeout_at};
-use leasehold::{Guard, Mode, Retry};
+use leasehold::{Guard, Mode, NoneIfBusy, Retry};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::Fate::{Delivered, Late};
 use leasehold_sim::process::Process;
@@ -94,7 +94,7 @@ impl Scene {
         let (count, is_over) = (grants.clone(), self.is_over.clone());
         drop(self.process(ms(0)).await.run(async move |process| {
             while !is_over.get() {
-                if let Some(guard) = process.locks.mutex("a").try_lock().await.unwrap() {
+                if let Some(guard) = process.locks.mutex("a").try_lock().await.none_if_busy().unwrap() {
                     count.set(count.get() + 1);
                     sleep(ms(500)).await;
                     guard.unlock().await.unwrap();
@@ -196,8 +196,9 @@ fn distant_waiter_gets_its_turn_behind_looping_sets() {
                 }
             }));
         }
-        let visit =
-            async |process: Rc<Process>| process.locks.mutex("a").lock_for(secs(3)).await.unwrap().is_some();
+        let visit = async |process: Rc<Process>| {
+            process.locks.mutex("a").lock_for(secs(3)).await.none_if_busy().unwrap().is_some()
+        };
         assert!(scene.process(ms(200)).await.run(visit).await);
         scene.is_over.set(true);
         join_all(workers).await;
@@ -259,11 +260,11 @@ fn callers_in_a_hurry_ignore_the_line() {
         scene.abandon_line(2).await;
         let calls = async |process: Rc<Process>| {
             let (mutex, election) = (process.locks.mutex("a"), process.locks.election("a"));
-            mutex.try_lock().await.unwrap().unwrap().unlock().await.unwrap();
-            mutex.lock_for(ms(400)).await.unwrap().unwrap().unlock().await.unwrap();
+            mutex.try_lock().await.unwrap().unlock().await.unwrap();
+            mutex.lock_for(ms(400)).await.unwrap().unlock().await.unwrap();
             mutex.retry(Retry::constant(ms(100)).at_most(4)).lock().await.unwrap().unlock().await.unwrap();
             election.campaign().await.unwrap().unlock().await.unwrap();
-            process.locks.all(["a"]).try_lock().await.unwrap().unwrap().unlock().await;
+            process.locks.all(["a"]).try_lock().await.unwrap().unlock().await;
         };
         let ((), took) = timed(scene.process(ms(0)).await.run(calls)).await;
         assert!(took < ms(100), "{took:?}");
@@ -278,7 +279,7 @@ fn no_wait_ends_as_busy_behind_dead_waiters() {
             scene.abandon_line(5).await;
             let call = async move |process: Rc<Process>| {
                 let mutex = process.locks.mutex("a").retry(Retry::constant(ms(100)).at_most(retries));
-                mutex.lock_for(limit).await.unwrap().expect("the lock is free").unlock().await.unwrap();
+                mutex.lock_for(limit).await.expect("the lock is free").unlock().await.unwrap();
             };
             scene.process(ms(0)).await.run(call).await;
             scene.assert_no_keys();
@@ -296,7 +297,7 @@ fn wait_far_behind_dead_waiters_finds_a_lock_that_is_released_meanwhile() {
             let call =
                 scene.process(ms(if retries == 50 { 0 } else { 200 })).await.run(async move |process| {
                     let mutex = process.locks.mutex("a").retry(Retry::constant(ms(100)).at_most(retries));
-                    mutex.lock_for(limit).await.unwrap().is_some()
+                    mutex.lock_for(limit).await.none_if_busy().unwrap().is_some()
                 });
             sleep(secs(2)).await;
             unlock(holder).await;
@@ -312,7 +313,7 @@ fn dead_waiter_is_passed_although_tries_keep_taking_the_lock() {
         let is_over = scene.is_over.clone();
         let tries = scene.process(ms(0)).await.run(async move |process| {
             while !is_over.get() {
-                let guard = process.locks.mutex("a").try_lock().await.unwrap();
+                let guard = process.locks.mutex("a").try_lock().await.none_if_busy().unwrap();
                 sleep(ms(10)).await;
                 drop(guard);
                 sleep(ms(500)).await;
@@ -467,7 +468,11 @@ fn repeated_deletion_of_a_place_spares_the_next_waiter_of_its_process() {
         let (holder, process) = (scene.holder().await, scene.process(ms(0)).await);
         // The session, the claim, a read, and the place.
         network::script(scene.consul.servers()[0], [Delivered, Delivered, Delivered, Late(secs(3))]);
-        process.run(async |it| assert!(it.locks.mutex("a").lock_for(secs(1)).await.unwrap().is_none())).await;
+        process
+            .run(async |it| {
+                assert!(it.locks.mutex("a").lock_for(secs(1)).await.none_if_busy().unwrap().is_none())
+            })
+            .await;
         scene.until("the place arrives", || scene.places() == 1).await;
         let next = process.run(async |it| it.locks.mutex("a").lock().await.unwrap().unlock().await.unwrap());
         scene.until("the next waiter has another", || scene.places() == 2).await;
@@ -499,7 +504,7 @@ fn waiters_that_give_up_together_leave_no_key() {
             processes.push(scene.process(ms(0)).await);
         }
         let wait = async |process: Rc<Process>| {
-            assert!(process.locks.mutex("a").lock_for(secs(2)).await.unwrap().is_none());
+            assert!(process.locks.mutex("a").lock_for(secs(2)).await.none_if_busy().unwrap().is_none());
             network::crash(process.machine);
         };
         join_all(processes.iter().map(|process| timeout_at(now().plus(secs(3)), process.run(wait)))).await;
@@ -559,7 +564,11 @@ fn place_that_is_written_late_is_deleted_again() {
         let (holder, process) = (scene.holder().await, scene.process(ms(0)).await);
         // The session, the claim, a read, and the place.
         network::script(scene.consul.servers()[0], [Delivered, Delivered, Delivered, Late(secs(3))]);
-        process.run(async |it| assert!(it.locks.mutex("a").lock_for(secs(1)).await.unwrap().is_none())).await;
+        process
+            .run(async |it| {
+                assert!(it.locks.mutex("a").lock_for(secs(1)).await.none_if_busy().unwrap().is_none())
+            })
+            .await;
         scene.until("the place arrives", || scene.places() == 1).await;
         scene.until("it is deleted", || scene.consul.line_keys().is_empty()).await;
         unlock(holder).await;

@@ -9,7 +9,7 @@ use leasehold::admin::Broken;
 use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Name};
-use leasehold::{ErrorKind, FencingToken, Guard, Loss, Mode, Status};
+use leasehold::{ErrorKind, FencingToken, Guard, Loss, Mode, NoneIfBusy, Status};
 use leasehold_sim::backend::{Backend, Layout, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network;
@@ -125,7 +125,7 @@ fn rival_that_is_first_at_a_restarted_server_does_not_get_a_held_lock() {
         let guard = hold(&holder, Mode::Exclusive).await;
         holder.machine.pause(secs(2));
         restart_empty(&redis).await;
-        assert!(rival.locks.mutex("a").lock_for(PERIOD * 3).await.unwrap().is_none());
+        assert!(rival.locks.mutex("a").lock_for(PERIOD * 3).await.none_if_busy().unwrap().is_none());
         assert_eq!(holders(&*redis, &name()), [guard.claim_id()]);
     });
 }
@@ -512,7 +512,11 @@ fn holder_keeps_its_lock_if_a_lagging_replica_replaces_a_frozen_master() {
         cluster.promote(home);
         cluster.announce(home).await;
         let rival = Process::start(layout).await;
-        assert!(rival.run(async |it| it.locks.mutex("a").try_lock().await.unwrap().is_none()).await);
+        assert!(
+            rival
+                .run(async |it| it.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_none())
+                .await
+        );
         assert!(holder.run(async move |_| guard.status() == Status::Held).await);
     });
 }

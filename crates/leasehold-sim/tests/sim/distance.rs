@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use leasehold::clock::{now, sleep};
 use leasehold::store::Held;
-use leasehold::{Mode, Retry};
+use leasehold::{Mode, NoneIfBusy, Retry};
 use leasehold_sim::backend::Backend;
 use leasehold_sim::network::set_distance;
 use leasehold_sim::process::Process;
@@ -60,7 +60,7 @@ fn overloaded_mutex_stays_in_use_on_etcd() {
 /// Waits for the lock `a` in vain, and checks when the call returns.
 async fn time_out(process: &Process) {
     let began = now();
-    assert!(process.locks.mutex("a").lock_for(LIMIT).await.unwrap().is_none());
+    assert!(process.locks.mutex("a").lock_for(LIMIT).await.none_if_busy().unwrap().is_none());
     let took = now().since(began);
     assert!((LIMIT..=LIMIT + ms(101)).contains(&took), "{took:?}");
 }

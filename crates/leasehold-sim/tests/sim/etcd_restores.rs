@@ -8,7 +8,7 @@ use futures_util::future::{join, join_all};
 use leasehold::Mode::{self, Exclusive, Shared};
 use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Renewal, Revoked, Store, Ticket, Withdrawal, Woken};
-use leasehold::{ErrorKind, Result};
+use leasehold::{ErrorKind, NoneIfBusy, Result};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::checks::Belief;
 use leasehold_sim::process::Process;
@@ -317,7 +317,7 @@ fn max_queue_counts_the_present_queue_although_an_earlier_one_is_cached() {
                 .await
         });
         crowd.await;
-        let refused = process.locks.mutex("a").max_queue(9).lock_for(secs(1)).await;
+        let refused = process.locks.mutex("a").max_queue(9).lock_for(secs(1)).await.none_if_busy();
         assert_eq!(refused.unwrap_err().kind(), ErrorKind::QueueFull);
     });
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Name, Revoked, Woken};
-use leasehold::{ErrorKind, Guard, Mode, Released, Status};
+use leasehold::{ErrorKind, Guard, Mode, NoneIfBusy, Released, Status};
 use leasehold_sim::backend::{Backend, Layout, add};
 use leasehold_sim::machine::Machine;
 use leasehold_sim::network::Direction::Down;
@@ -506,7 +506,7 @@ fn readers_keep_writers_out_after_moving_to_a_node_whose_clock_is_behind() {
             .run(async move |process| {
                 for _ in 0..50 {
                     sleep(ms(200)).await;
-                    assert!(process.locks.mutex("a").try_lock().await.unwrap().is_none());
+                    assert!(process.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_none());
                     assert!(readers.iter().all(|reader| reader.status() == Status::Held));
                 }
             })

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use leasehold::clock::sleep;
 use leasehold::store::{Acquired, Claim, Held, Name, Store, Withdrawal};
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
-use leasehold::{Guard, Locks, Released, Result};
+use leasehold::{Guard, Locks, NoneIfBusy, Released, Result};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::machine::{Machine, Role, elapsed};
 use leasehold_sim::plan::plan;
@@ -73,7 +73,7 @@ impl Fleet {
             }
             let store = QuorumStore::connect(sources, runtime).await.unwrap();
             let locks = Locks::over(store.clone()).unwrap();
-            locks.mutex("b").try_lock().await.map(drop).unwrap();
+            locks.mutex("b").try_lock().await.none_if_busy().map(drop).unwrap();
             Rc::new(Process { machine, layout: fleet.layout.clone(), store, locks })
         };
         start(machine, connect).await
@@ -117,7 +117,9 @@ impl Fleet {
     ) -> impl Future<Output = bool> + use<> {
         let fleet = self.clone();
         client.run(async move |client| {
-            let Ok(Some(guard)) = client.locks.mutex("a").lock_for(limit).await else { return false };
+            let Ok(Some(guard)) = client.locks.mutex("a").lock_for(limit).await.none_if_busy() else {
+                return false;
+            };
             fleet.work(guard).await;
             true
         })

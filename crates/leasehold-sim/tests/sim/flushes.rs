@@ -7,7 +7,7 @@ use std::time::Duration;
 use leasehold::admin::{Broken, Record};
 use leasehold::clock::{claim_id, sleep};
 use leasehold::store::{Acquired, Claim, Held};
-use leasehold::{Guard, Mode};
+use leasehold::{Guard, Mode, NoneIfBusy};
 use leasehold_sim::backend::{Backend, add};
 use leasehold_sim::checks::{Belief, Believed, breaking};
 use leasehold_sim::machine::elapsed;
@@ -68,7 +68,7 @@ impl Holder {
 
 async fn gets_lock(rival: &Rc<Process>) -> bool {
     let trying = rival.run(async |rival| {
-        let guard = rival.locks.mutex("a").try_lock().await.unwrap();
+        let guard = rival.locks.mutex("a").try_lock().await.none_if_busy().unwrap();
         guard.map(|guard| drop(Belief::of(&guard, &rival.layout).grant())).is_some()
     });
     trying.await

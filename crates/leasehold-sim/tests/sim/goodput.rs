@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leasehold::Mode;
 use leasehold::clock::{now, sleep};
+use leasehold::{Mode, NoneIfBusy};
 use leasehold_sim::backend::{Backend, add};
 use leasehold_sim::checks::Belief;
 use leasehold_sim::process::Process;
@@ -48,7 +48,9 @@ impl Clients {
     fn call(&self, limit: Duration) -> impl Future<Output = ()> + use<> {
         let (mode, completed) = (self.mode, self.completed.clone());
         pick(&self.processes).run(async move |process| {
-            let Some(guard) = process.locks.mutex("a").mode(mode).lock_for(limit).await.unwrap() else {
+            let Some(guard) =
+                process.locks.mutex("a").mode(mode).lock_for(limit).await.none_if_busy().unwrap()
+            else {
                 return;
             };
             let believed = Belief::of(&guard, &process.layout).grant();

@@ -12,7 +12,7 @@ use leasehold::keyed::KeyedLocks;
 use leasehold::once::{Begun, DAY, Schedule};
 use leasehold::store::{Acquired, Claim, Held, Name, Renewal};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
-use leasehold::{ErrorKind, Fairness, Guard, LockOptions, Loss, Mutex, Released, Status};
+use leasehold::{ErrorKind, Fairness, Guard, LockOptions, Loss, Mutex, NoneIfBusy, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::Direction::{Down, Up};
 use leasehold_sim::plan::plan;
@@ -79,7 +79,7 @@ fn holder_survives_the_restart_of_a_whole_quorum() {
         }
         sleep(GRACE * 2).await;
         assert_eq!(guard.status(), Status::Held);
-        assert!(mutex(&process).try_lock().await.unwrap().is_none());
+        assert!(mutex(&process).try_lock().await.none_if_busy().unwrap().is_none());
     });
 }
 
@@ -140,7 +140,7 @@ fn split_vote_beside_a_node_in_its_grace_is_not_busy() {
         let rival = Process::start(Layout::Node(0)).await;
         let _part = rival.run(async |rival| lock(&rival).await).await;
         flushed.flush();
-        assert!(mutex(&process).try_lock().await.unwrap_err().grace_left().is_some());
+        assert!(mutex(&process).try_lock().await.none_if_busy().unwrap_err().grace_left().is_some());
     });
 }
 
@@ -163,8 +163,10 @@ fn rivals_on_a_changing_ring_do_not_find_each_other_busy_while_the_new_node_is_i
     on_nodes(async |[old, new], process| {
         new.flush();
         let mutexes = [(); 4].map(|()| mutex(&process));
-        let tries = join_all(mutexes.iter().map(Mutex::try_lock)).await;
-        let waits = join_all(mutexes.iter().map(|mutex| mutex.lock_for(secs(2)))).await;
+        let tries =
+            join_all(mutexes.iter().map(|mutex| mutex.try_lock().map(NoneIfBusy::none_if_busy))).await;
+        let waits =
+            join_all(mutexes.iter().map(|mutex| mutex.lock_for(secs(2)).map(NoneIfBusy::none_if_busy))).await;
         for outcome in tries.into_iter().chain(waits) {
             assert!(outcome.unwrap_err().grace_left().is_some());
         }
@@ -226,7 +228,7 @@ fn holder_prolongs_a_grace_that_a_shorter_length_has_started() {
         let config = RedisConfig::from_url(&format!("redis://{}?grace=2s", redis.0.address)).unwrap();
         RedisStore::connect(config, Executor::Keeper.runtime()).await.unwrap();
         sleep(GRACE / 2).await;
-        assert!(mutex(&process).try_lock().await.unwrap_err().grace_left().is_some());
+        assert!(mutex(&process).try_lock().await.none_if_busy().unwrap_err().grace_left().is_some());
         sleep(GRACE * 2).await;
         assert_eq!(guard.status(), Status::Held);
     });
@@ -247,7 +249,7 @@ fn refusal_that_is_read_late_does_not_prolong_a_grace() {
         redis.servers()[0].set_skew(ms(20));
         let _guard = local.lock().await.unwrap();
         assert!((&mut neglected).now_or_never().is_none());
-        assert!(local.lock_for(ms(10)).await.unwrap().is_none());
+        assert!(local.lock_for(ms(10)).await.none_if_busy().unwrap().is_none());
     });
 }
 
@@ -261,8 +263,10 @@ fn wait_that_ends_in_a_grace_is_an_error_even_after_an_outage() {
             let waits = async {
                 // The first local waiter has the turn, the second never gets it, and the third inherits it.
                 let waits = [(&plain, 4), (&local, 2), (&local, 1), (&local, 4)];
-                let waits = waits.map(|(mutex, limit)| mutex.lock_for(secs(limit)));
-                let (single, set) = join(join_all(waits), set.lock_for(secs(4))).await;
+                let waits =
+                    waits.map(|(mutex, limit)| mutex.lock_for(secs(limit)).map(NoneIfBusy::none_if_busy));
+                let (single, set) =
+                    join(join_all(waits), set.lock_for(secs(4)).map(NoneIfBusy::none_if_busy)).await;
                 for error in single.into_iter().map(Result::unwrap_err).chain([set.unwrap_err()]) {
                     assert!(has_outage || error.grace_left().is_some(), "{error}");
                 }
@@ -319,8 +323,11 @@ fn rivals_do_not_find_each_other_busy_while_a_replica_is_missing() {
         let script = process.run(async move |process| {
             sentinel.shard.stall_replication();
             let mutexes = [(); 3].map(|()| mutex(&process).wait_for_store(true));
-            let tries = join_all(mutexes.iter().map(Mutex::try_lock)).await;
-            let waits = join_all(mutexes.iter().map(|mutex| mutex.lock_for(GRACE * 2))).await;
+            let tries =
+                join_all(mutexes.iter().map(|mutex| mutex.try_lock().map(NoneIfBusy::none_if_busy))).await;
+            let waits =
+                join_all(mutexes.iter().map(|mutex| mutex.lock_for(GRACE * 2).map(NoneIfBusy::none_if_busy)))
+                    .await;
             for outcome in tries.into_iter().chain(waits) {
                 assert!(outcome.unwrap_err().to_string().contains("replicas did not confirm"));
             }
@@ -362,7 +369,7 @@ fn failover_and_back_starts_a_grace() {
                 group.demote();
             }
             assert_eq!(group.holds(&name()), []);
-            assert!(mutex(&process).try_lock().await.unwrap_err().grace_left().is_some());
+            assert!(mutex(&process).try_lock().await.none_if_busy().unwrap_err().grace_left().is_some());
             guard.extend(GRACE).await.unwrap();
         });
         script.await;
@@ -392,8 +399,11 @@ fn handle_outlasts_a_clean_restart_while_it_is_taken_over() {
                 node.restart_from(node.snapshot(), secs(1));
             }
             sleep(GRACE / 2).await;
-            let (heir, rival) =
-                join(mutex(&process).take_over(&handle), mutex(&process).lock_for(GRACE * 2)).await;
+            let (heir, rival) = join(
+                mutex(&process).take_over(&handle),
+                mutex(&process).lock_for(GRACE * 2).map(NoneIfBusy::none_if_busy),
+            )
+            .await;
             assert!(heir.unwrap().status() == Status::Held && rival.unwrap().is_none());
         });
     }
@@ -526,7 +536,7 @@ fn slot_that_loses_a_lock_elsewhere_and_returns_with_its_old_record_starts_a_gra
         cluster.announce(away).await;
         move_locks(&cluster, home).await;
         assert_eq!(cluster.holds(&name()), []);
-        assert!(mutex(&process).try_lock().await.unwrap_err().grace_left().is_some());
+        assert!(mutex(&process).try_lock().await.none_if_busy().unwrap_err().grace_left().is_some());
         sleep(GRACE * 2).await;
         assert_eq!(guard.status(), Status::Held);
     });
@@ -539,10 +549,10 @@ fn migrating_slot_renews_but_gets_no_second_record() {
         let migration = cluster.begin_move(slot_of(b"a"), away);
         cluster.move_keys(migration, |key| !key.ends_with(":grace"));
         sleep(GRACE * 2).await;
-        assert!(mutex(&process).try_lock().await.unwrap_err().is_transient());
+        assert!(mutex(&process).try_lock().await.none_if_busy().unwrap_err().is_transient());
         cluster.move_keys(migration, |_| true);
         cluster.end_move(migration).await;
-        assert!(mutex(&process).try_lock().await.unwrap_err().grace_left().is_some());
+        assert!(mutex(&process).try_lock().await.none_if_busy().unwrap_err().grace_left().is_some());
         assert_eq!(guard.unlock().await.unwrap(), Released::Released);
     });
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use leasehold::clock::{now, sleep, timeout_at};
-use leasehold::{ErrorKind, Fairness, Mode, Result};
+use leasehold::{ErrorKind, Fairness, Mode, NoneIfBusy, Result};
 use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::plan::Plan;
@@ -30,7 +30,9 @@ fn as_first_client(script: impl AsyncFnOnce(Rc<Redis>, Rc<Process>) + 'static) {
 
 #[test]
 fn try_of_a_new_client_waits() {
-    as_first_client(async |_, process| assert!(process.locks.mutex("a").try_lock().await.unwrap().is_some()));
+    as_first_client(async |_, process| {
+        assert!(process.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some())
+    });
 }
 
 #[test]
@@ -43,7 +45,7 @@ fn timed_wait_keeps_its_whole_limit() {
         };
         let wait = async {
             sleep(ms(100)).await;
-            mutex.lock_for(secs(1)).await
+            mutex.lock_for(secs(1)).await.none_if_busy()
         };
         assert!(join(work, wait).await.1.unwrap().is_some());
     });
@@ -52,7 +54,7 @@ fn timed_wait_keeps_its_whole_limit() {
 #[test]
 fn set_of_a_new_client_waits() {
     as_first_client(async |_, process| {
-        assert!(process.locks.all(["a", "b"]).try_lock().await.unwrap().is_some());
+        assert!(process.locks.all(["a", "b"]).try_lock().await.none_if_busy().unwrap().is_some());
     });
 }
 
@@ -60,7 +62,7 @@ fn set_of_a_new_client_waits() {
 fn task_that_waits_behind_another_keeps_its_limit() {
     as_first_client(async |_, process| {
         let local = process.locks.mutex("a").fairness(Fairness::LocalFirst { max: 3 });
-        let call = async || local.lock_for(ms(500)).await.unwrap().is_some();
+        let call = async || local.lock_for(ms(500)).await.none_if_busy().unwrap().is_some();
         assert_eq!(join(call(), call()).await, (true, true));
     });
 }
@@ -74,7 +76,12 @@ fn try_gives_up_on_a_server_that_keeps_restarting() {
                 restart_empty(&redis).await;
             }
         };
-        assert!(join(process.locks.mutex("a").try_lock(), restarts).await.0.is_err());
+        assert!(
+            join(process.locks.mutex("a").try_lock().map(NoneIfBusy::none_if_busy), restarts)
+                .await
+                .0
+                .is_err()
+        );
     });
 }
 
@@ -92,11 +99,13 @@ fn period_fails_no_call_of_an_active_client() {
         let (locks, began) = (&process.locks, elapsed());
         let local = locks.mutex("c").fairness(Fairness::LocalFirst { max: 3 });
         let granted = join_all([
-            async { locks.mutex("a").try_lock().await.unwrap().is_some() }.boxed_local(),
-            async { locks.mutex("b").lock_for(ms(200)).await.unwrap().is_some() }.boxed_local(),
-            async { local.lock_for(ms(200)).await.unwrap().is_some() }.boxed_local(),
-            async { locks.all(["d", "e"]).try_lock().await.unwrap().is_some() }.boxed_local(),
-            async { locks.all(["f", "g"]).lock_for(ms(200)).await.unwrap().is_some() }.boxed_local(),
+            async { locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some() }.boxed_local(),
+            async { locks.mutex("b").lock_for(ms(200)).await.none_if_busy().unwrap().is_some() }
+                .boxed_local(),
+            async { local.lock_for(ms(200)).await.none_if_busy().unwrap().is_some() }.boxed_local(),
+            async { locks.all(["d", "e"]).try_lock().await.none_if_busy().unwrap().is_some() }.boxed_local(),
+            async { locks.all(["f", "g"]).lock_for(ms(200)).await.none_if_busy().unwrap().is_some() }
+                .boxed_local(),
         ]);
         assert_eq!(granted.await, [true; 5]);
         assert!(elapsed().abs_diff(began + PERIOD) < ms(200));
@@ -111,7 +120,13 @@ fn period_adds_only_its_own_length_to_a_limit() {
             sleep(secs(8)).await;
             restart_empty(&redis).await;
         };
-        assert!(join(process.locks.mutex("a").lock_for(secs(10)), restart).await.0.unwrap().is_none());
+        assert!(
+            join(process.locks.mutex("a").lock_for(secs(10)).map(NoneIfBusy::none_if_busy), restart)
+                .await
+                .0
+                .unwrap()
+                .is_none()
+        );
         assert!(
             elapsed().abs_diff(began + secs(10) + PERIOD) < ms(500),
             "{:?}",
@@ -160,8 +175,12 @@ fn max_queue_limits_the_calls_that_wait() {
 fn calls_that_arrive_together_are_limited_too() {
     after_a_restart(async |_, process| {
         let (mutex, set) = (process.locks.mutex("a"), process.locks.all(["b", "c"]));
-        let tries = join_all((0..3).map(async |_| mutex.try_lock().await.unwrap().is_none().then(elapsed)));
-        let sets = join_all((0..3).map(async |_| set.try_lock().await.unwrap().is_none().then(elapsed)));
+        let tries = join_all(
+            (0..3).map(async |_| mutex.try_lock().await.none_if_busy().unwrap().is_none().then(elapsed)),
+        );
+        let sets = join_all(
+            (0..3).map(async |_| set.try_lock().await.none_if_busy().unwrap().is_none().then(elapsed)),
+        );
         let (began, (tries, sets)) = (elapsed(), join(tries, sets).await);
         for refusals in [tries, sets] {
             assert_eq!(refusals.iter().flatten().filter(|at| **at < began + ms(100)).count(), 2);
@@ -206,10 +225,14 @@ fn set_that_will_not_get_its_locks_turns_no_other_try_away() {
         restart_empty(&redis).await;
         let later = async {
             sleep(secs(1)).await;
-            assert!(process.locks.all(["b", "a"]).try_lock().await.unwrap().is_none() && elapsed() < PERIOD);
-            process.locks.mutex("b").try_lock().await.unwrap()
+            assert!(
+                process.locks.all(["b", "a"]).try_lock().await.none_if_busy().unwrap().is_none()
+                    && elapsed() < PERIOD
+            );
+            process.locks.mutex("b").try_lock().await.none_if_busy().unwrap()
         };
-        let (set, mutex) = join(process.locks.all(["a", "b"]).try_lock(), later).await;
+        let (set, mutex) =
+            join(process.locks.all(["a", "b"]).try_lock().map(NoneIfBusy::none_if_busy), later).await;
         assert!(set.unwrap().is_none() && mutex.is_some());
     });
 }
@@ -241,9 +264,13 @@ fn waiter_that_was_queued_before_the_restart_is_not_turned_away() {
 fn cancelled_call_leaves_its_seat_and_no_claim() {
     after_a_restart(async |redis, process| {
         let (mutex, set) = (process.locks.mutex("a"), process.locks.all(["a", "b"]));
-        assert!(timeout_at(now().plus(ms(200)), mutex.try_lock()).await.is_none());
-        assert!(timeout_at(now().plus(ms(200)), set.try_lock()).await.is_none());
-        let guard = mutex.try_lock().await.unwrap().unwrap();
+        assert!(
+            timeout_at(now().plus(ms(200)), mutex.try_lock().map(NoneIfBusy::none_if_busy)).await.is_none()
+        );
+        assert!(
+            timeout_at(now().plus(ms(200)), set.try_lock().map(NoneIfBusy::none_if_busy)).await.is_none()
+        );
+        let guard = mutex.try_lock().await.unwrap();
         assert_eq!(redis.holds(guard.name()).len(), 1);
     });
 }
@@ -260,7 +287,9 @@ fn call_that_the_store_has_answered_leaves_its_seat() {
             let error = mutex.clone().max_queue(0).lock().await.unwrap_err();
             assert!(error.kind() == ErrorKind::QueueFull && !error.to_string().contains("grace"), "{error}");
         };
-        assert!(join(mutex.lock_for(secs(2)), later).await.0.unwrap().is_none());
+        assert!(
+            join(mutex.lock_for(secs(2)).map(NoneIfBusy::none_if_busy), later).await.0.unwrap().is_none()
+        );
     });
 }
 
@@ -273,7 +302,11 @@ fn master_that_restarts_from_its_own_snapshot_has_the_period_of_a_restart() {
         master.restart_from(master.snapshot(), Duration::ZERO);
         sleep(ms(500)).await;
         let began = elapsed();
-        assert!(process.run(async |it| it.locks.mutex("a").try_lock().await.unwrap().is_some()).await);
+        assert!(
+            process
+                .run(async |it| it.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some())
+                .await
+        );
         assert!(elapsed().abs_diff(began + PERIOD) < ms(600), "{:?}", elapsed().saturating_sub(began));
     });
 }
@@ -288,7 +321,7 @@ fn active_client_waits_for_a_node_that_it_has_not_used() {
         let (process, began) = (Process::start(add(cluster)).await, elapsed());
         let script = process.run(async move |process| {
             let _guard = process.locks.mutex("a").lock().await.unwrap();
-            assert!(process.locks.mutex("b").try_lock().await.unwrap().is_some());
+            assert!(process.locks.mutex("b").try_lock().await.none_if_busy().unwrap().is_some());
             assert!(elapsed() > began + PERIOD / 2);
         });
         script.await;
@@ -302,7 +335,11 @@ fn active_client_waits_for_a_promoted_node() {
         let process = active(add(cluster.clone())).await;
         cluster.switch_over(cluster.shard_of(slot_of(b"a"))).await;
         let began = elapsed();
-        assert!(process.run(async |it| it.locks.mutex("a").try_lock().await.unwrap().is_some()).await);
+        assert!(
+            process
+                .run(async |it| it.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some())
+                .await
+        );
         assert!(elapsed() > began + secs(5));
     });
 }
@@ -310,7 +347,7 @@ fn active_client_waits_for_a_promoted_node() {
 /// Makes a call at this time. Returns when it was granted.
 async fn call_at(process: &Process, name: String, time: Duration) -> Duration {
     sleep(time.saturating_sub(elapsed())).await;
-    assert!(process.locks.mutex(name).try_lock().await.unwrap().is_some());
+    assert!(process.locks.mutex(name).try_lock().await.none_if_busy().unwrap().is_some());
     elapsed()
 }
 
@@ -342,12 +379,12 @@ fn call_after_the_period_does_not_overtake_one_that_is_waiting_for_the_same_lock
                 process.locks.mutex("a").lock().await.unwrap()
             };
             let latecomer = async {
-                process.locks.mutex("b").try_lock().await.unwrap().unwrap().unlock().await.unwrap();
+                process.locks.mutex("b").try_lock().await.unwrap().unlock().await.unwrap();
                 assert!(elapsed() < began + PERIOD + ms(300));
                 if is_set {
-                    process.locks.all(["a", "b"]).lock_for(ms(100)).await.unwrap().is_some()
+                    process.locks.all(["a", "b"]).lock_for(ms(100)).await.none_if_busy().unwrap().is_some()
                 } else {
-                    process.locks.mutex("a").lock_for(ms(100)).await.unwrap().is_some()
+                    process.locks.mutex("a").lock_for(ms(100)).await.none_if_busy().unwrap().is_some()
                 }
             };
             let (_guard, has_overtaken) = join(waiter, latecomer).await;

@@ -7,10 +7,10 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join, join_all};
-use leasehold::Status;
 use leasehold::blocking::block_on;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::testing::World;
+use leasehold::{NoneIfBusy, Status};
 use leasehold_sim::network::Fate::{Late, Refused, Slow, SlowReply};
 use leasehold_sim::network::script;
 use leasehold_sim::process::Process;
@@ -64,7 +64,7 @@ fn dropped_guard_does_not_make_the_lock_busy_for_its_process() {
         script(node.machine, [Slow(ms(100))]);
         drop(guard);
         sleep(ms(20)).await;
-        assert!(mutex.try_lock().await.unwrap().is_some());
+        assert!(mutex.try_lock().await.none_if_busy().unwrap().is_some());
     });
 }
 
@@ -85,9 +85,9 @@ fn call_that_timed_out_does_not_use_up_the_time_of_the_next() {
     on_memory(async |node, process| {
         let mutex = process.locks.mutex("a");
         script(node.machine, [SlowReply(ms(200)), SlowReply(ms(100)), SlowReply(ms(100))]);
-        assert!(mutex.lock_for(ms(150)).await.is_err());
+        assert!(mutex.lock_for(ms(150)).await.none_if_busy().is_err());
         sleep(ms(5)).await;
-        assert!(mutex.lock_for(ms(150)).await.unwrap().is_some());
+        assert!(mutex.lock_for(ms(150)).await.none_if_busy().unwrap().is_some());
     });
 }
 

@@ -12,7 +12,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Store, Withdrawal};
-use leasehold::{Error, ErrorKind, Fairness, Locks, Released, Result};
+use leasehold::{Error, ErrorKind, Fairness, Locks, NoneIfBusy, Released, Result};
 use leasehold_sim::backend::{Backend as _, Layout};
 use leasehold_sim::checks::Belief;
 use leasehold_sim::network::Direction::Down;
@@ -105,7 +105,7 @@ fn try_lock_does_not_find_the_lock_busy_with_its_own_former_id() {
             let store = Hooked(RetiringFirstId(process.store.clone(), AtomicBool::new(false)));
             let locks = Locks::over(Arc::new(store)).unwrap();
             script(memory.machine, [Delivered, release]);
-            let outcome = locks.mutex("a").try_lock().await;
+            let outcome = locks.mutex("a").try_lock().await.none_if_busy();
             if release == Refused {
                 assert_eq!(outcome.unwrap_err().kind(), ErrorKind::Unknown);
             } else {
@@ -146,7 +146,7 @@ fn waiter_that_gives_up_takes_a_hand_off_only_if_enough_of_its_lease_is_left() {
             let holder = take(&*process.store, &claim("a", TTL)).await;
             let store = Hooked(UnnoticedHandOff { store: process.store.clone(), holder, left });
             let locks = Locks::over(Arc::new(store)).unwrap();
-            let guard = locks.mutex("a").ttl(TTL).lock_for(secs(1)).await.unwrap();
+            let guard = locks.mutex("a").ttl(TTL).lock_for(secs(1)).await.none_if_busy().unwrap();
             assert_eq!(guard.is_some(), is_taken);
             sleep(ms(100)).await;
             assert_eq!(holders(&*memory, &name()), Vec::from_iter(guard.map(|guard| guard.claim_id())));

@@ -10,7 +10,7 @@ use futures_util::future::join;
 use leasehold::admin::Handle;
 use leasehold::clock::{now, sleep};
 use leasehold::store::{Held, Renewal, Store};
-use leasehold::{Error, ErrorKind, Locks, Loss, Released, Result, Status};
+use leasehold::{Error, ErrorKind, Locks, Loss, NoneIfBusy, Released, Result, Status};
 use leasehold_sim::backend::{Backend, add};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
@@ -46,7 +46,7 @@ fn unrenewed_guard_keeps_its_lease_through_a_restart_and_is_restored_for_no_long
         let end = guard.valid_until();
         redis.restart_from(Snapshot::default(), Duration::ZERO);
         sleep(secs(1)).await;
-        assert!(mutex.try_lock().await.unwrap_err().grace_left().is_some());
+        assert!(mutex.try_lock().await.none_if_busy().unwrap_err().grace_left().is_some());
         sleep(GRACE / 2).await;
         assert_ne!(guard.status(), Status::Lost);
         // Each confirmation takes another margin for the drift of clocks.
@@ -55,7 +55,10 @@ fn unrenewed_guard_keeps_its_lease_through_a_restart_and_is_restored_for_no_long
         assert_eq!(holders(&*redis, &name()), [guard.claim_id()]);
         assert_eq!(guard.lost().await, Loss::Expired);
         assert!(now() >= earliest);
-        assert!(mutex.try_lock().await.unwrap_err().grace_left().is_some(), "the grace outlasts the lease");
+        assert!(
+            mutex.try_lock().await.none_if_busy().unwrap_err().grace_left().is_some(),
+            "the grace outlasts the lease"
+        );
     });
 }
 

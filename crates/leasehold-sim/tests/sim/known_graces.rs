@@ -7,7 +7,7 @@ use futures_util::future::{Either, join, select};
 use leasehold::clock::{now, sleep};
 use leasehold::store::{Name, Store as _};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{ErrorKind, Fairness, Locks};
+use leasehold::{ErrorKind, Fairness, Locks, NoneIfBusy};
 use leasehold_sim::backend::add;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scripted_with_grace;
@@ -61,8 +61,8 @@ fn grace_of_one_node_of_a_ring_does_not_fail_waiters_on_another() {
         let _held = [restarted.lock().await.unwrap(), healthy.lock().await.unwrap()];
         servers[0].flush();
         let fifo = restarted.clone().fairness(Fairness::Fifo);
-        assert!(fifo.try_lock().await.unwrap_err().grace_left().is_some());
-        assert!(healthy.lock_for(ms(100)).await.unwrap().is_none());
-        assert!(restarted.lock_for(ms(100)).await.unwrap_err().grace_left().is_some());
+        assert!(fifo.try_lock().await.none_if_busy().unwrap_err().grace_left().is_some());
+        assert!(healthy.lock_for(ms(100)).await.none_if_busy().unwrap().is_none());
+        assert!(restarted.lock_for(ms(100)).await.none_if_busy().unwrap_err().grace_left().is_some());
     });
 }

@@ -8,7 +8,7 @@ use leasehold::internal::try_before_waiting;
 use leasehold::once::{DAY, Outcome, Schedule};
 use leasehold::store::{Acquired, Claim, Held, Name};
 use leasehold::stores::kubernetes::{KubernetesConfig, KubernetesStore};
-use leasehold::{ErrorKind, Locks, Released, Status};
+use leasehold::{ErrorKind, Locks, NoneIfBusy, Released, Status};
 use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::network::{Fate, script};
 use leasehold_sim::process::Process;
@@ -90,7 +90,8 @@ fn holder_from_before_a_restore_overwrites_no_later_grant() {
                 forgotten.unlock().await
             });
             let ended = end.await;
-            let third = old.run(async |old| old.locks.mutex("a").try_lock().await.unwrap().is_some());
+            let third =
+                old.run(async |old| old.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some());
             assert!(!third.await, "two holders that were both granted after the restore");
             assert!(!matches!(ended, Ok(Released::Released)));
             assert_eq!(new.run(async |_| guard.unlock().await.unwrap()).await, Released::Released);
@@ -119,7 +120,9 @@ fn reset_spec_frees_no_lock_and_the_next_renewal_restores_it() {
     scripted(async {
         let (cluster, holder, other) = start().await;
         let guard = holder.run(async |it| it.locks.mutex("a").ttl(secs(30)).lock().await.unwrap()).await;
-        let is_busy = || other.run(async |other| other.locks.mutex("a").try_lock().await.unwrap().is_none());
+        let is_busy = || {
+            other.run(async |other| other.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_none())
+        };
         let identity = cluster.spec("a")["holderIdentity"].take();
         for reset in [json!({ "holderIdentity": "" }), Value::Null] {
             cluster.reset_spec("a", &reset);
@@ -314,7 +317,10 @@ fn another_programs_hold_lasts_while_it_is_renewed() {
                 let spec =
                     json!({ "holderIdentity": "client-go", "leaseDurationSeconds": 5, "renewTime": time });
                 cluster.reset_spec("a", &spec);
-                assert!(mutex.try_lock().await.unwrap().is_none(), "two holders after {second} s");
+                assert!(
+                    mutex.try_lock().await.none_if_busy().unwrap().is_none(),
+                    "two holders after {second} s"
+                );
                 sleep(secs(2)).await;
             }
         });
@@ -387,7 +393,7 @@ fn no_name_is_refused_while_expired_notes_are_left() {
         let (_cluster, process, _) = start().await;
         let script = process.run(async |_| {
             let (locks, began) = (with_limit(152).await, now());
-            let lock = async |name: String| drop(locks.mutex(name).try_lock().await.unwrap());
+            let lock = async |name: String| drop(locks.mutex(name).try_lock().await.none_if_busy().unwrap());
             lock("first".into()).await;
             sleep(secs(100)).await;
             for note in 0..150 {
@@ -448,7 +454,7 @@ fn wait_that_ends_while_writes_hang_names_webhooks_in_time() {
         cluster.set_condition(Condition::SlowWrites(secs(600)));
         let call = process.run(async |process| {
             let limit = now().plus(secs(8));
-            let error = process.locks.all(["a"]).lock_for(secs(8)).await.unwrap_err();
+            let error = process.locks.all(["a"]).lock_for(secs(8)).await.none_if_busy().unwrap_err();
             assert!(error.kind() == ErrorKind::Unknown && error.to_string().contains("webhook"), "{error}");
             assert!(now() < limit.plus(secs(1)), "{:?} late", now().since(limit));
         });
@@ -463,7 +469,8 @@ fn first_try_recovers_from_a_timeout_even_after_a_short_wait_has_ended() {
         let (cluster, process, _) = start().await;
         cluster.set_condition(Condition::SlowWrites(secs(600)));
         let call = process.run(async |process| {
-            let tried = try_before_waiting(&process.locks.all(["a"]), now().plus(secs(1))).await;
+            let tried =
+                try_before_waiting(&process.locks.all(["a"]), now().plus(secs(1))).await.none_if_busy();
             assert!(tried.unwrap().is_some());
         });
         let repair = async {
@@ -479,8 +486,9 @@ fn lock_is_busy_again_once_a_claim_is_answered_after_a_lost_write() {
     scripted(async {
         let (cluster, waiter, holder) = start().await;
         cluster.set_condition(Condition::SlowWrites(secs(600)));
-        let waiting =
-            waiter.run(async |waiter| waiter.locks.mutex("a").lock_for(secs(8)).await.map(|it| it.is_some()));
+        let waiting = waiter.run(async |waiter| {
+            waiter.locks.mutex("a").lock_for(secs(8)).await.none_if_busy().map(|it| it.is_some())
+        });
         let holding = holder.run(async move |holder| {
             sleep(secs(1)).await;
             cluster.set_condition(Condition::Healthy);

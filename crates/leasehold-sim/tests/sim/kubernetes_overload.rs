@@ -1,6 +1,8 @@
 //! A rush on one Lease.
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
+use leasehold::NoneIfBusy;
 use leasehold::clock::sleep;
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network;
@@ -16,7 +18,12 @@ fn cancelled_claim_that_has_only_read_writes_nothing() {
             network::set_distance(process.machine, server, ms(50));
         }
         let mutex = process.locks.mutex("a");
-        assert!(join_all([(); 20].map(|()| mutex.lock_for(ms(10)))).await.iter().all(Result::is_err));
+        assert!(
+            join_all([(); 20].map(|()| mutex.lock_for(ms(10)).map(NoneIfBusy::none_if_busy)))
+                .await
+                .iter()
+                .all(Result::is_err)
+        );
         let closing = elapsed();
         process.locks.clone().close().await;
         assert!(elapsed() < closing + ms(400), "the releases took from {closing:?} to {:?}", elapsed());
@@ -29,13 +36,16 @@ fn loser_of_a_race_finds_the_winner_without_a_pause() {
         let rival = Process::start(process.layout.clone()).await;
         network::set_distance(process.machine, servers()[0], ms(50));
         let asked = elapsed();
-        let trying = process.run(async |it| it.locks.mutex("b").try_lock().await.unwrap().is_some());
+        let trying =
+            process.run(async |it| it.locks.mutex("b").try_lock().await.none_if_busy().unwrap().is_some());
         // The rival changes the Lease between each read and its write, and keeps the lock the eighth time.
         let mut guard = None;
         for round in 0..8 {
             sleep((asked + ms(100 + 202 * round)).saturating_sub(elapsed())).await;
             guard = rival
-                .run(async move |it| it.locks.mutex("b").try_lock().await.unwrap().filter(|_| round == 7))
+                .run(async move |it| {
+                    it.locks.mutex("b").try_lock().await.none_if_busy().unwrap().filter(|_| round == 7)
+                })
                 .await;
         }
         assert!(guard.is_some() && !trying.await);
@@ -50,7 +60,7 @@ fn turns_go_to_claims_that_have_time_for_their_write() {
         let mut calls = Vec::new();
         for _ in 0..400 {
             calls.push(process.run(async |it| {
-                matches!(it.locks.semaphore("b", 30).acquire_for(ms(800)).await, Ok(Some(_)))
+                matches!(it.locks.semaphore("b", 30).acquire_for(ms(800)).await.none_if_busy(), Ok(Some(_)))
             }));
             sleep(ms(20)).await;
         }

@@ -4,11 +4,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join;
 use leasehold::admin::Query;
 use leasehold::clock::{claim_id, sleep};
 use leasehold::store::{Acquired, Claim, Name};
-use leasehold::{Mode, Status};
+use leasehold::{Mode, NoneIfBusy, Status};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::process::Process;
@@ -103,7 +104,8 @@ fn reservation_that_is_never_cancelled_ends_soon_after_the_wait() {
             .await;
         sleep(secs(20)).await;
         let asked = elapsed();
-        let _writing = writer.run(async |it| it.locks.mutex("a").lock_for(secs(2)).await.map(drop));
+        let _writing =
+            writer.run(async |it| it.locks.mutex("a").lock_for(secs(2)).await.none_if_busy().map(drop));
         sleep(secs(1)).await;
         network::cut(writer.machine, cluster.servers()[0], secs(60));
         readers.run(async |it| it.locks.mutex("a").mode(Mode::Shared).lock().await.map(drop)).await.unwrap();
@@ -148,7 +150,7 @@ fn writer_that_cannot_store_its_reservation_is_busy_at_its_limit() {
     for limit in [ms(450), ms(550), secs(6)] {
         behind_looping_readers(ms(100), async move |writer, _| {
             let asked = elapsed();
-            let reply = writer.locks.mutex("a").lock_for(limit).await;
+            let reply = writer.locks.mutex("a").lock_for(limit).await.none_if_busy();
             assert!(matches!(reply, Ok(None)), "{limit:?}: {reply:?}");
             assert!(elapsed() >= asked + limit);
         });
@@ -161,7 +163,7 @@ fn writer_that_could_not_store_its_reservation_can_wait_again() {
         behind_looping_readers(round_trip, async move |writer, _| {
             // The limits end in different phases of an attempt.
             for limit in [1000, 1100, 1200, 1300, 1400, 1500].map(ms) {
-                let reply = writer.locks.mutex("a").lock_for(limit).await;
+                let reply = writer.locks.mutex("a").lock_for(limit).await.none_if_busy();
                 assert!(matches!(reply, Ok(None)), "{round_trip:?} away, {limit:?}: {reply:?}");
             }
         });
@@ -178,7 +180,9 @@ fn writer_stores_its_reservation_as_soon_as_the_readers_pause() {
             sleep(secs(1)).await;
             assert_eq!(writer.locks.show("a").await.unwrap().queue.len(), 1);
         };
-        assert!(join(mutex.lock_for(secs(3)), pause).await.0.unwrap().is_none());
+        assert!(
+            join(mutex.lock_for(secs(3)).map(NoneIfBusy::none_if_busy), pause).await.0.unwrap().is_none()
+        );
     });
 }
 

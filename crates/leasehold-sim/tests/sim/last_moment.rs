@@ -7,7 +7,7 @@ use leasehold::admin::DEFAULT_TTL;
 use leasehold::clock::{now, sleep};
 use leasehold::once::{DAY, Schedule};
 use leasehold::store::{Held, Renewal, Withdrawal};
-use leasehold::{Error, ErrorKind, Locks, Mode, Retry};
+use leasehold::{Error, ErrorKind, Locks, Mode, NoneIfBusy, Retry};
 use leasehold_sim::network::Direction::Down;
 use leasehold_sim::network::connections;
 use leasehold_sim::process::Process;
@@ -46,14 +46,24 @@ fn with_late_hand_off(call: impl AsyncFnOnce(&Locks) -> bool + 'static) {
 #[test]
 fn single_lock_is_accepted() {
     with_late_hand_off(async |locks| locks.mutex("a").max_wait(LIMIT).lock().await.is_ok());
-    with_late_hand_off(async |locks| locks.mutex("a").lock_for(LIMIT).await.unwrap().is_some());
+    with_late_hand_off(async |locks| {
+        locks.mutex("a").lock_for(LIMIT).await.none_if_busy().unwrap().is_some()
+    });
     with_late_hand_off(async |locks| {
         locks.mutex("a").retry(Retry::constant(LIMIT).at_most(1)).lock().await.is_ok()
     });
-    with_late_hand_off(async |locks| locks.semaphore("a", 2).acquire_for(LIMIT).await.unwrap().is_some());
-    with_late_hand_off(async |locks| locks.rw_lock("a").read_for(LIMIT).await.unwrap().is_some());
-    with_late_hand_off(async |locks| locks.election("a").campaign_for(LIMIT).await.unwrap().is_some());
-    with_late_hand_off(async |locks| locks.all(["a"]).lock_for(LIMIT).await.unwrap().is_some());
+    with_late_hand_off(async |locks| {
+        locks.semaphore("a", 2).acquire_for(LIMIT).await.none_if_busy().unwrap().is_some()
+    });
+    with_late_hand_off(async |locks| {
+        locks.rw_lock("a").read_for(LIMIT).await.none_if_busy().unwrap().is_some()
+    });
+    with_late_hand_off(async |locks| {
+        locks.election("a").campaign_for(LIMIT).await.none_if_busy().unwrap().is_some()
+    });
+    with_late_hand_off(async |locks| {
+        locks.all(["a"]).lock_for(LIMIT).await.none_if_busy().unwrap().is_some()
+    });
     with_late_hand_off(async |locks| {
         let daily = Schedule::every(DAY).unwrap();
         locks.mutex("a").max_wait(LIMIT).run_once(&daily, async |_| Ok::<_, Error>(())).await.is_ok()
@@ -62,7 +72,9 @@ fn single_lock_is_accepted() {
 
 #[test]
 fn set_has_time_for_its_remaining_locks() {
-    with_late_hand_off(async |locks| locks.all(["a", "b"]).lock_for(LIMIT).await.unwrap().is_some());
+    with_late_hand_off(async |locks| {
+        locks.all(["a", "b"]).lock_for(LIMIT).await.none_if_busy().unwrap().is_some()
+    });
     with_late_hand_off(async |locks| locks.all(["a", "b"]).max_wait(LIMIT).lock().await.is_ok());
 }
 

@@ -1,8 +1,8 @@
 //! A caller that polls late harms neither itself nor others.
 
 use futures_util::FutureExt as _;
-use leasehold::Mode;
 use leasehold::clock::{now, sleep};
+use leasehold::{Mode, NoneIfBusy};
 use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
@@ -30,7 +30,10 @@ fn waiter_gets_a_lock_that_was_released_within_its_limit() {
             let process = Process::start((store.start)()).await;
             let calls = process.run(async |process| {
                 let mutex = process.locks.mutex("a");
-                let (guard, mut waiter) = (mutex.lock().await.unwrap(), Box::pin(mutex.lock_for(secs(2))));
+                let (guard, mut waiter) = (
+                    mutex.lock().await.unwrap(),
+                    Box::pin(mutex.lock_for(secs(2)).map(NoneIfBusy::none_if_busy)),
+                );
                 assert!(poll_briefly(&mut waiter, 10).await.is_none());
                 guard.unlock().await.unwrap();
                 sleep(secs(3)).await;
@@ -51,10 +54,14 @@ fn reader_that_is_not_polled_holds_up_no_other_reader() {
                 for polls in 1..4 {
                     let mut locking = Box::pin(reader.lock());
                     let _guard = poll_briefly(&mut locking, polls).await;
-                    let guard = reader.lock_for(ms(200)).await.unwrap().expect(store.name);
+                    let guard = reader.lock_for(ms(200)).await.expect(store.name);
                     let mut unlocking = Box::pin(guard.unlock());
                     poll_briefly(&mut unlocking, polls).await.transpose().unwrap();
-                    assert!(reader.lock_for(ms(200)).await.unwrap().is_some(), "{}", store.name);
+                    assert!(
+                        reader.lock_for(ms(200)).await.none_if_busy().unwrap().is_some(),
+                        "{}",
+                        store.name
+                    );
                 }
             });
             calls.await;
@@ -73,7 +80,7 @@ fn caller_on_a_busy_thread_gives_up_on_a_silent_redis_near_its_limit() {
             }
             redis.servers()[0].pause(secs(5));
             let (mutex, start) = (process.locks.mutex("b"), now());
-            let mut call = Box::pin(mutex.lock_for(ms(200)));
+            let mut call = Box::pin(mutex.lock_for(ms(200)).map(NoneIfBusy::none_if_busy));
             while (&mut call).now_or_never().is_none() {
                 sleep(ms(50)).await;
                 assert!(now().since(start) < ms(500));

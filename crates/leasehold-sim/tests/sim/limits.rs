@@ -7,7 +7,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Held, Withdrawal};
-use leasehold::{ErrorKind, Fairness, Guard};
+use leasehold::{ErrorKind, Fairness, Guard, NoneIfBusy};
 use leasehold_sim::backend::add;
 use leasehold_sim::network::Fate::{self, Late, Lost, Refused, ReplyLost, Slow, SlowReply};
 use leasehold_sim::network::{script, set_distance};
@@ -34,7 +34,7 @@ async fn cross_a_hand_off(node: &Memory, process: &Process, fate: Fate) -> Optio
         sleep(LIMIT / 2 + ms(1) / 10).await;
         guard.unlock().await.unwrap();
     };
-    let end = join(mutex.lock_for(LIMIT), holder).await.0;
+    let end = join(mutex.lock_for(LIMIT).map(NoneIfBusy::none_if_busy), holder).await.0;
     assert_eq!(end.is_err(), fate == Fate::Refused);
     end.ok().flatten()
 }
@@ -84,7 +84,11 @@ fn repeated_withdrawal_ends_no_hold() {
                     let reply = store.withdraw(&queued).await;
                     assert!(matches!(reply, Ok(Withdrawal::Granted(_))), "{}: {reply:?}", kind.name);
                     sleep(secs(1)).await;
-                    assert!(process.locks.mutex("a").try_lock().await.unwrap().is_none(), "{}", kind.name);
+                    assert!(
+                        process.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_none(),
+                        "{}",
+                        kind.name
+                    );
                 }
             })
             .await;
@@ -120,7 +124,8 @@ fn release_on_kubernetes_does_not_wait_behind_claims() {
             guard.unlock().await.unwrap();
             now().since(asked)
         };
-        let (_readers, took) = join(join_all((0..40).map(|_| lock.try_read())), unlock).await;
+        let (_readers, took) =
+            join(join_all((0..40).map(|_| lock.try_read().map(NoneIfBusy::none_if_busy))), unlock).await;
         assert!(took < ms(15), "{took:?}");
     });
 }
@@ -150,7 +155,7 @@ fn local_waiters_that_time_out_leave_no_tombstones() {
         let crowd = Process::start(layout).await;
         let call = async |process: Rc<Process>| {
             let mutex = process.locks.mutex("a").fairness(Fairness::LocalFirst { max: 8 });
-            assert!(mutex.lock_for(ms(50)).await.unwrap().is_none());
+            assert!(mutex.lock_for(ms(50)).await.none_if_busy().unwrap().is_none());
         };
         let mut calls = Vec::new();
         for _ in 0..200 {
@@ -171,7 +176,7 @@ fn late_polls_do_not_keep_extending_a_wait_for_a_busy_lock() {
             on((store.start)(), async |process| {
                 let mutex = process.locks.mutex("a");
                 let _guard = mutex.lock().await.unwrap();
-                let mut waiter = Box::pin(mutex.lock_for(secs(2)));
+                let mut waiter = Box::pin(mutex.lock_for(secs(2)).map(NoneIfBusy::none_if_busy));
                 let began = now();
                 while (&mut waiter).now_or_never().map(Result::unwrap).is_none() {
                     sleep(ms(200)).await;

@@ -1,7 +1,7 @@
 //! A Redis master that is replaced while it runs, with fixed seeds. Each test needs one of the rules for that.
 
 use leasehold::clock::sleep;
-use leasehold::{Locks, Status};
+use leasehold::{Locks, NoneIfBusy, Status};
 use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::moves::Absence::{Down, DownWithoutDns, Removed, Slow};
@@ -80,12 +80,12 @@ fn scout_leaves_a_mark_even_if_it_makes_no_further_call() {
             Named::point_at(named.successor());
             // The client still counts as in use, so its claim does not wait for the scout.
             sleep(secs(3)).await;
-            assert!(scout.locks.mutex("a").try_lock().await.unwrap().is_some());
+            assert!(scout.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some());
             sleep(secs(1)).await;
             Named::point_at(named.first());
             let store = named.open(Executor::Keeper.runtime()).await?;
             let mutex = Locks::over(store)?.mutex("a");
-            mutex.try_lock().await.map(drop)
+            mutex.try_lock().await.none_if_busy().map(drop)
         });
         let refusal = script.await.unwrap_err().to_string();
         assert!(refusal.contains("has been promoted"), "{refusal}");
@@ -141,11 +141,11 @@ fn slow_check_soon_after_a_grace_period_delays_no_call() {
         let process = Process::start(add(named.clone())).await;
         set_distance(process.machine, named.successor().machine, ms(15));
         let script = process.run(async |process| {
-            assert!(process.locks.mutex("a").try_lock().await.unwrap().is_some());
+            assert!(process.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some());
             // The answer of the last check has just stopped counting.
             sleep(ms(2100)).await;
             let began = elapsed();
-            assert!(process.locks.mutex("b").try_lock().await.unwrap().is_some());
+            assert!(process.locks.mutex("b").try_lock().await.none_if_busy().unwrap().is_some());
             assert!(elapsed() < began + ms(500), "from {began:?} to {:?}", elapsed());
         });
         script.await;

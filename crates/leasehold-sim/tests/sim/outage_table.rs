@@ -4,11 +4,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use leasehold::clock::sleep;
 use leasehold::store::Store;
 use leasehold::stores::quorum::{NodeSource, Opening, QuorumStore};
-use leasehold::{Error, ErrorKind, Fairness, Locks, Mode, Result, Retry, Status};
+use leasehold::{Error, ErrorKind, Fairness, Locks, Mode, NoneIfBusy, Result, Retry, Status};
 use leasehold_sim::backend::{Layout, backends};
 use leasehold_sim::machine::{Machine, elapsed};
 use leasehold_sim::process::Process;
@@ -217,8 +218,8 @@ fn new_calls_fail_at_once_until_the_store_is_back(store: &'static StoreKind) {
             for call in (0..4).cycle().take_while(|_| elapsed() + most < back) {
                 let asked = elapsed();
                 let error = match call {
-                    0 => locks.mutex("b").wait_for_store(true).try_lock().await.unwrap_err(),
-                    1 => locks.mutex("b").lock_for(secs(9)).await.unwrap_err(),
+                    0 => locks.mutex("b").wait_for_store(true).try_lock().await.none_if_busy().unwrap_err(),
+                    1 => locks.mutex("b").lock_for(secs(9)).await.none_if_busy().unwrap_err(),
                     2 => locks.all(["b"]).lock().await.unwrap_err(),
                     _ => locks.mutex("b").lock().await.unwrap_err(),
                 };
@@ -231,7 +232,7 @@ fn new_calls_fail_at_once_until_the_store_is_back(store: &'static StoreKind) {
                 );
                 sleep(ms(300)).await;
             }
-            while locks.mutex("b").try_lock().await.is_err() {
+            while locks.mutex("b").try_lock().await.none_if_busy().is_err() {
                 assert!(elapsed() < back + secs(2), "{fault:?}: no recovery");
                 sleep(ms(100)).await;
             }
@@ -244,7 +245,7 @@ fn first_call_after_an_idle_period_really_tries(store: &'static StoreKind) {
         Fault::Silent.strike(process.machine, &servers(), secs(40));
         keep_reading(&process.locks, secs(15)).await;
         sleep(secs(30)).await;
-        assert!(process.locks.mutex("b").try_lock().await.unwrap().is_some());
+        assert!(process.locks.mutex("b").try_lock().await.none_if_busy().unwrap().is_some());
     });
 }
 
@@ -253,7 +254,7 @@ fn unsent_claim_needs_no_release(store: &'static StoreKind) {
         Fault::Silent.strike(process.machine, &servers(), secs(100));
         keep_reading(&process.locks, ms(2500)).await;
         let mutex = process.locks.mutex("b").wait_for_store(true);
-        for end in join_all([(); 3].map(|()| mutex.lock_for(ms(200)))).await {
+        for end in join_all([(); 3].map(|()| mutex.lock_for(ms(200)).map(NoneIfBusy::none_if_busy))).await {
             assert_eq!(end.unwrap_err().kind(), ErrorKind::Unavailable);
         }
         let closing = elapsed();
@@ -269,7 +270,7 @@ fn state_does_not_grow(store: &'static StoreKind) {
         for _ in 0..2 {
             for _ in 0..200 {
                 let mutex = process.locks.mutex(format!("{:?}", elapsed()));
-                mutex.lock_for(ms(100)).await.unwrap_err();
+                mutex.lock_for(ms(100)).await.none_if_busy().unwrap_err();
                 sleep(ms(200)).await;
             }
             // This includes every claim that the client remembers.
@@ -318,7 +319,7 @@ fn failed_minority_of_a_quorum_is_no_outage() {
             behind_holder(kind(QUORUM), async move |process| {
                 let strike = || fault.strike(process.machine, &backends()[node].servers(), secs(100));
                 assert_eq!(end_of(Waiter::Limited, &process, secs(1), strike).await.kind(), ErrorKind::Busy);
-                assert!(process.locks.mutex("b").try_lock().await.unwrap().is_some());
+                assert!(process.locks.mutex("b").try_lock().await.none_if_busy().unwrap().is_some());
             });
         }
     }
@@ -328,7 +329,7 @@ fn failed_minority_of_a_quorum_is_no_outage() {
 fn dead_majority_of_a_quorum_is_an_outage_even_if_the_queue_node_survives() {
     for survivor in 0..3 {
         behind_holder(kind(QUORUM), async move |process| {
-            let waiting = process.run(async |it| it.locks.mutex("a").lock_for(secs(4)).await);
+            let waiting = process.run(async |it| it.locks.mutex("a").lock_for(secs(4)).await.none_if_busy());
             sleep(secs(3)).await;
             let mut dead = servers();
             dead.remove(survivor);
@@ -344,7 +345,11 @@ fn silent_node_of_a_cluster_fails_only_its_own_names() {
         Fault::Silent.strike(process.machine, &servers()[..1], secs(100));
         let mut failures = Vec::new();
         for _ in 0..10 {
-            let tries = join_all((0..12).map(|at| process.locks.mutex(format!("n{at}")).try_lock())).await;
+            let tries =
+                join_all((0..12).map(|at| {
+                    process.locks.mutex(format!("n{at}")).try_lock().map(NoneIfBusy::none_if_busy)
+                }))
+                .await;
             failures.push(tries.iter().filter(|tried| tried.is_err()).count());
             drop(tries);
             sleep(ms(500)).await;
@@ -401,7 +406,7 @@ fn busy_client_opens_a_quorums_node_that_has_hung_from_the_start() {
             network::take_down(dying_server, secs(1000));
             let call = async |number: u32| {
                 sleep(ms(100) * number).await;
-                locks.mutex(format!("n{number}")).try_lock().await.is_ok()
+                locks.mutex(format!("n{number}")).try_lock().await.none_if_busy().is_ok()
             };
             let successes = join_all((0..500).map(call)).await;
             assert!(!successes[..350].contains(&true) && !successes[470..].contains(&false));
@@ -414,8 +419,9 @@ fn busy_client_opens_a_quorums_node_that_has_hung_from_the_start() {
 fn set_whose_last_try_has_no_time_reports_the_outage_before_it() {
     behind_holder(kind("memory"), async |process| {
         let guard = process.locks.mutex("b").lock().await.unwrap();
-        let waiting =
-            process.run(async |it| it.locks.all(["b", "c"]).lock_for(secs(2)).await.map(|it| it.is_some()));
+        let waiting = process.run(async |it| {
+            it.locks.all(["b", "c"]).lock_for(secs(2)).await.none_if_busy().map(|it| it.is_some())
+        });
         sleep(secs(1)).await;
         // The release, and two tries for the second lock.
         network::script(
@@ -432,7 +438,7 @@ fn timeout_of_a_short_ttl_is_no_outage_for_other_locks() {
     behind_holder(kind("redis"), async |process| {
         let stall = || {
             Fault::Silent.strike(process.machine, &servers(), ms(1500));
-            drop(process.run(async |it| it.locks.mutex("b").ttl(secs(2)).try_lock().await));
+            drop(process.run(async |it| it.locks.mutex("b").ttl(secs(2)).try_lock().await.none_if_busy()));
         };
         assert_eq!(end_of(Waiter::Limited, &process, secs(24), stall).await.kind(), ErrorKind::Busy);
     });
@@ -449,6 +455,6 @@ fn dropped_permit_does_not_use_up_the_limit_of_the_next_call() {
         let asked = elapsed();
         drop(permits.acquire().await.unwrap());
         let limit = elapsed().saturating_sub(asked) + ms(100);
-        assert!(permits.acquire_for(limit).await.unwrap().is_some());
+        assert!(permits.acquire_for(limit).await.none_if_busy().unwrap().is_some());
     });
 }

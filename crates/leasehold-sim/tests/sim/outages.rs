@@ -12,7 +12,7 @@ use leasehold::clock::host::Branch;
 use leasehold::clock::sleep;
 use leasehold::store::{Acquired, Held, Name, Store as _};
 use leasehold::stores::quorum::QuorumStore;
-use leasehold::{ErrorKind, Fairness, Mode, Retry};
+use leasehold::{ErrorKind, Fairness, Mode, NoneIfBusy, Retry};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::Direction::Up;
@@ -34,7 +34,7 @@ fn waiters_pause_and_give_up_while_the_new_node_of_a_changing_ring_is_down() {
         on(Layout::ring(Layout::Node(0), Layout::Node(1)), async move |process| {
             let mutex = process.locks.mutex("a").ttl(TTL);
             let guard = mutex.lock().await.unwrap();
-            let waiters = join_all([(); 4].map(|()| mutex.lock_for(TTL * 4)));
+            let waiters = join_all([(); 4].map(|()| mutex.lock_for(TTL * 4).map(NoneIfBusy::none_if_busy)));
             let outage = async {
                 sleep(secs(1)).await;
                 network::take_down(new.machine, TTL * 10);
@@ -239,7 +239,7 @@ fn first_local_waiter_does_not_keep_a_free_lock_from_others_after_an_outage() {
         let slow = async { drop(mutex.clone().retry(Retry::constant(secs(30))).lock().await.unwrap()) };
         let other = async {
             sleep(secs(2)).await;
-            assert!(mutex.lock_for(ms(500)).await.unwrap().is_some());
+            assert!(mutex.lock_for(ms(500)).await.none_if_busy().unwrap().is_some());
         };
         Box::pin(join(slow, other)).await;
     });
@@ -258,7 +258,7 @@ fn local_waiter_with_slow_retries_does_not_keep_a_free_lock_from_others_after_an
             first.extend(secs(30)).await.unwrap_err();
             drop(first);
             sleep(secs(1)).await;
-            assert!(mutex.lock_for(ms(500)).await.unwrap().is_some());
+            assert!(mutex.lock_for(ms(500)).await.none_if_busy().unwrap().is_some());
         };
         Box::pin(join(slow, others)).await;
     });

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use leasehold::clock::{now, sleep};
 use leasehold::store::Name;
-use leasehold::{Locks, Status};
+use leasehold::{Locks, NoneIfBusy, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::machine::Machine;
 use leasehold_sim::network::{connections, cut, set_distance, silence, take_down};
@@ -58,7 +58,7 @@ fn check_of_a_frozen_master_delays_no_grant_on_its_successor() {
         site.announce();
         sleep(secs(8)).await;
         let asked = now();
-        assert!(locks.mutex("b").try_lock().await.unwrap().is_some());
+        assert!(locks.mutex("b").try_lock().await.none_if_busy().unwrap().is_some());
         assert!(now().since(asked) < secs(1));
     });
 }
@@ -100,7 +100,7 @@ fn master_that_resumes_at_any_moment_of_a_check_grants_nothing() {
             sleep(secs(6)).await;
             site.promote(2);
             sleep(pause.saturating_sub(secs(6)) + ms(20)).await;
-            assert!(locks.mutex("b").try_lock().await.is_err(), "step {step}");
+            assert!(locks.mutex("b").try_lock().await.none_if_busy().is_err(), "step {step}");
         });
     }
 }
@@ -113,7 +113,13 @@ fn new_client_gets_no_lock_from_an_isolated_master_that_has_the_awaited_replica(
         drop(holding(&url).await);
         isolate(&site, 2, FOREVER);
         sleep(secs(10)).await;
-        let error = Locks::over(open(&url).await.unwrap()).unwrap().mutex("b").try_lock().await.unwrap_err();
+        let error = Locks::over(open(&url).await.unwrap())
+            .unwrap()
+            .mutex("b")
+            .try_lock()
+            .await
+            .none_if_busy()
+            .unwrap_err();
         assert!(error.to_string().contains("may have been replaced"), "{error}");
     });
 }
@@ -126,7 +132,7 @@ fn checks_leave_few_sockets_and_end_with_their_store() {
         sleep(secs(10)).await;
         let locks = Locks::over(open(&url(&site, "?timeout=1m")).await.unwrap()).unwrap();
         sleep(secs(300)).await;
-        assert!(locks.mutex("a").try_lock().await.is_err());
+        assert!(locks.mutex("a").try_lock().await.none_if_busy().is_err());
         assert!(open_sockets() < 30, "{}", open_sockets());
         drop(locks);
         sleep(secs(300)).await;
@@ -157,7 +163,10 @@ fn user_without_info_needs_no_sentinel_to_go_on() {
         sleep(secs(2)).await;
         site.sentinels.iter().for_each(|it| take_down(it.machine, FOREVER));
         sleep(secs(60)).await;
-        assert!(guard.status() == Status::Held && locks.mutex("b").try_lock().await.unwrap().is_some());
+        assert!(
+            guard.status() == Status::Held
+                && locks.mutex("b").try_lock().await.none_if_busy().unwrap().is_some()
+        );
     });
 }
 

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{join, join3};
 use leasehold::clock::{now, sleep};
 use leasehold::internal::{GraceWait, waiting_out_grace};
 use leasehold::store::Name;
-use leasehold::{Fairness, LockOptions, Locks};
+use leasehold::{Fairness, LockOptions, Locks, NoneIfBusy};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::network;
 use leasehold_sim::random::{ms, secs};
@@ -29,10 +30,11 @@ fn waiter_keeps_its_place_when_its_stated_limit_passes() {
     on_nodes(async |[redis], process| {
         let (guard, limit) = (lock(&process).await, GRACE + secs(5));
         redis.flush();
-        let first = mutex(&process).options(options(&process.locks)).lock_for(limit);
+        let first =
+            mutex(&process).options(options(&process.locks)).lock_for(limit).map(NoneIfBusy::none_if_busy);
         let second = async {
             sleep(GRACE + secs(2)).await;
-            mutex(&process).lock_for(GRACE).await
+            mutex(&process).lock_for(GRACE).await.none_if_busy()
         };
         let release = async {
             sleep(limit + secs(2)).await;
@@ -47,7 +49,8 @@ fn waiter_keeps_its_place_when_its_stated_limit_passes() {
 fn grace_that_refuses_the_withdrawal_is_waited_out() {
     on_nodes(async |[redis], process| {
         let _unrenewed = mutex(&process).renew(false).lock().await.unwrap();
-        let waiting = mutex(&process).options(options(&process.locks)).lock_for(secs(1));
+        let waiting =
+            mutex(&process).options(options(&process.locks)).lock_for(secs(1)).map(NoneIfBusy::none_if_busy);
         assert!(join(waiting, flush_after(&redis, ms(995))).await.0.unwrap().is_some());
     });
 }
@@ -60,8 +63,14 @@ fn distant_store_may_answer_after_a_grace_although_no_time_is_left() {
             sleep(ms(500)).await;
             network::set_distance(process.machine, redis.0.machine, ms(300));
         };
-        let one = mutex(&process).options(options(&process.locks)).lock_for(ms(50));
-        let set = process.locks.all(["b", "c"]).options(options(&process.locks)).lock_for(ms(50));
+        let one =
+            mutex(&process).options(options(&process.locks)).lock_for(ms(50)).map(NoneIfBusy::none_if_busy);
+        let set = process
+            .locks
+            .all(["b", "c"])
+            .options(options(&process.locks))
+            .lock_for(ms(50))
+            .map(NoneIfBusy::none_if_busy);
         let (one, set, ()) = join3(one, set, move_away).await;
         assert!(one.unwrap().is_some() && set.unwrap().is_some());
     });
@@ -80,7 +89,9 @@ fn separate_graces_each_postpone_the_deadline_of_a_set() {
             drop(first);
         };
         let set = process.locks.all(["a", "b"]).options(options(&process.locks));
-        assert!(join(set.lock_for(secs(90)), faults).await.0.unwrap().is_none());
+        assert!(
+            join(set.lock_for(secs(90)).map(NoneIfBusy::none_if_busy), faults).await.0.unwrap().is_none()
+        );
         // A waiter hears of a flush at its next refresh.
         assert!(
             (secs(90 + 4 * 7)..secs(90 + 4 * 11)).contains(&now().since(began)),
@@ -101,7 +112,12 @@ fn time_counts_again_after_two_graces_in_a_row() {
             }
         };
         let waiting = async {
-            let error = mutex(&process).options(options(&process.locks)).lock_for(limit).await.unwrap_err();
+            let error = mutex(&process)
+                .options(options(&process.locks))
+                .lock_for(limit)
+                .await
+                .none_if_busy()
+                .unwrap_err();
             assert!(error.grace_left().is_some());
             now().since(began)
         };
@@ -138,7 +154,7 @@ fn set_that_tries_holds_no_lock_of_a_healthy_node_during_the_grace_of_another() 
             sleep(ms(500)).await;
             assert_eq!(servers[1].holds(&healthy), []);
         };
-        assert!(join(set.try_lock(), look).await.0.unwrap().is_some());
+        assert!(join(set.try_lock().map(NoneIfBusy::none_if_busy), look).await.0.unwrap().is_some());
     });
 }
 
@@ -155,7 +171,7 @@ fn set_that_waits_releases_its_other_locks_for_a_grace() {
             sleep(secs(5)).await;
             assert_eq!(servers[kept].holds(&names[kept]), []);
         };
-        assert!(join(set.lock_for(secs(4)), look).await.0.unwrap().is_some());
+        assert!(join(set.lock_for(secs(4)).map(NoneIfBusy::none_if_busy), look).await.0.unwrap().is_some());
     });
 }
 
@@ -168,8 +184,9 @@ fn outage_within_a_grace_does_not_use_up_the_wait() {
             network::take_down(redis.0.machine, secs(7));
         };
         let options = || options(&process.locks).wait_for_store(true);
-        let one = mutex(&process).options(options()).lock_for(secs(1));
-        let set = process.locks.all(["b", "c"]).options(options()).lock_for(secs(1));
+        let one = mutex(&process).options(options()).lock_for(secs(1)).map(NoneIfBusy::none_if_busy);
+        let set =
+            process.locks.all(["b", "c"]).options(options()).lock_for(secs(1)).map(NoneIfBusy::none_if_busy);
         let (one, set, ()) = join3(one, set, outage).await;
         assert!(one.unwrap().is_some() && set.unwrap().is_some());
     });

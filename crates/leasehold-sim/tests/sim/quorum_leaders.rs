@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use leasehold::clock::sleep;
 use leasehold::store::{Claim, ClaimId, HAND_OFF_TTL, Held};
-use leasehold::{ErrorKind, Retry};
+use leasehold::{ErrorKind, NoneIfBusy, Retry};
 use leasehold_sim::backend::Layout;
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::{crash, set_distance, take_down};
@@ -38,7 +38,9 @@ fn call(
 ) -> impl Future<Output = bool> + use<> {
     let fleet = fleet.clone();
     client.run(async move |it| {
-        let Some(guard) = it.locks.mutex("a").ttl(ttl).lock_for(limit).await.unwrap() else { return false };
+        let Some(guard) = it.locks.mutex("a").ttl(ttl).lock_for(limit).await.none_if_busy().unwrap() else {
+            return false;
+        };
         assert!(guard.remaining() > ttl.min(HAND_OFF_TTL) / 3, "only {:?} is left", guard.remaining());
         fleet.work(guard).await;
         true

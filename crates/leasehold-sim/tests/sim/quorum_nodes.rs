@@ -7,7 +7,7 @@ use futures_util::future::{join, join_all};
 use leasehold::admin::Broken;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Held, Renewal, Store as _};
-use leasehold::{ErrorKind, Guard, Released};
+use leasehold::{ErrorKind, Guard, NoneIfBusy, Released};
 use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::Fate::{Delivered, Late, Slow, SlowReply};
@@ -95,7 +95,7 @@ fn claim_that_overtakes_its_clients_release_needs_a_lagging_node_only_if_that_st
                 sleep(ms(5)).await;
                 assert_eq!(late.holds(&name()).len(), 1);
                 let began = elapsed();
-                assert!(mutex.ttl(ttl).try_lock().await.unwrap().is_some());
+                assert!(mutex.ttl(ttl).try_lock().await.none_if_busy().unwrap().is_some());
                 assert!(elapsed() < began + most, "{delay:?}, {ttl:?}");
             })
             .await;
@@ -260,7 +260,9 @@ fn burst_whose_limits_pass_before_their_turns_finds_the_lock_busy() {
     with_fleet(3, async |fleet| {
         let client = client_at(&fleet, [15; 3]).await;
         let _guard = hold(&client, secs(30)).await;
-        let lock = async |it: Rc<Process>| it.locks.mutex("a").lock_for(ms(200)).await.unwrap().is_some();
+        let lock = async |it: Rc<Process>| {
+            it.locks.mutex("a").lock_for(ms(200)).await.none_if_busy().unwrap().is_some()
+        };
         assert!(!join_all((0..200).map(|_| client.run(lock))).await.contains(&true));
     });
 }

@@ -7,7 +7,7 @@ use futures_util::future::{join, join_all};
 use leasehold::admin::Query;
 use leasehold::clock::sleep;
 use leasehold::store::{Acquired, Held, Withdrawal};
-use leasehold::{ErrorKind, Guard, Result};
+use leasehold::{ErrorKind, Guard, NoneIfBusy, Result};
 use leasehold_sim::backend::{Backend as _, Layout};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::Fate::{Delivered, Refused, Slow, SlowReply};
@@ -33,7 +33,7 @@ fn unequal() -> Duration {
 }
 
 pub(crate) fn try_lock(client: &Rc<Process>) -> impl Future<Output = Result<Option<Guard>>> + use<> {
-    client.run(async |it| it.locks.mutex("a").try_lock().await)
+    client.run(async |it| it.locks.mutex("a").try_lock().await.none_if_busy())
 }
 
 /// Gives one node to a claim that does nothing more.
@@ -417,7 +417,7 @@ fn holder_that_lacks_the_queue_node_does_not_count_towards_the_queue_limit() {
             let mut calls = Vec::new();
             for _ in 0..=limit {
                 calls.push(client.run(async move |it| {
-                    let locked = it.locks.mutex("a").max_queue(limit).lock_for(secs(60)).await;
+                    let locked = it.locks.mutex("a").max_queue(limit).lock_for(secs(60)).await.none_if_busy();
                     locked.map(|guard| guard.is_some()).map_err(|error| error.kind())
                 }));
                 sleep(ms(20)).await;
@@ -435,7 +435,10 @@ fn holder_that_lacks_the_queue_node_does_not_count_towards_the_queue_limit() {
 fn split_vote_is_unknown_within_a_short_limit() {
     with_fleet(3, async |fleet| {
         join(occupy(1, FOREVER), occupy(2, FOREVER)).await;
-        let locking = fleet.client().await.run(async |it| it.locks.all(["a", "b"]).lock_for(ms(200)).await);
+        let locking = fleet
+            .client()
+            .await
+            .run(async |it| it.locks.all(["a", "b"]).lock_for(ms(200)).await.none_if_busy());
         assert_eq!(locking.await.unwrap_err().kind(), ErrorKind::Unknown);
     });
 }
@@ -515,7 +518,9 @@ fn try_finds_a_lock_busy_whose_nodes_are_split_between_hung_waiters() {
                 let client = fleet.client().await;
                 join_all(taken.map(|node| hand_to_a_hung_waiter(node, waiters))).await;
                 let began = elapsed();
-                let tried = client.run(async move |it| it.locks.mutex("a").ttl(ttl).try_lock().await).await;
+                let tried = client
+                    .run(async move |it| it.locks.mutex("a").ttl(ttl).try_lock().await.none_if_busy())
+                    .await;
                 assert!(matches!(tried, Ok(None)), "{taken:?}, {waiters} waiters, {ttl:?}: {tried:?}");
                 assert!(elapsed() < began + secs(1));
             });
@@ -528,7 +533,8 @@ fn try_that_is_too_short_to_see_a_stall_does_not_call_a_split_lock_busy() {
     with_fleet(3, async |fleet| {
         let client = fleet.client().await;
         join(occupy(1, FOREVER), occupy(2, FOREVER)).await;
-        let tried = client.run(async |it| it.locks.mutex("a").ttl(ms(400)).try_lock().await).await;
+        let tried =
+            client.run(async |it| it.locks.mutex("a").ttl(ms(400)).try_lock().await.none_if_busy()).await;
         assert_eq!(tried.unwrap_err().kind(), ErrorKind::Unknown);
     });
 }
@@ -537,7 +543,10 @@ fn try_that_is_too_short_to_see_a_stall_does_not_call_a_split_lock_busy() {
 fn set_finds_a_lock_busy_whose_nodes_stay_split_until_its_limit() {
     with_fleet(3, async |fleet| {
         join(occupy(1, FOREVER), occupy(2, FOREVER)).await;
-        let locking = fleet.client().await.run(async |it| it.locks.all(["a", "b"]).lock_for(secs(3)).await);
+        let locking = fleet
+            .client()
+            .await
+            .run(async |it| it.locks.all(["a", "b"]).lock_for(secs(3)).await.none_if_busy());
         assert!(locking.await.unwrap().is_none());
     });
 }
@@ -548,7 +557,7 @@ fn set_with_a_short_limit_does_not_wait_out_a_stalled_leader() {
         occupy(0, FOREVER).await;
         // The queue node answers first, so that no round ends without its reply.
         let client = client_at(&fleet, [0, 5, 5]).await;
-        let locking = client.run(async |it| it.locks.all(["a", "b"]).lock_for(ms(200)).await);
+        let locking = client.run(async |it| it.locks.all(["a", "b"]).lock_for(ms(200)).await.none_if_busy());
         assert!(locking.await.unwrap().is_some());
     });
 }

@@ -2,10 +2,10 @@
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
-use leasehold::Error;
 use leasehold::admin::{Broken, Severity};
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Renewal, Woken, refresh_interval};
+use leasehold::{Error, NoneIfBusy};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::network::Direction::{Down, Up};
 use leasehold_sim::network::{connections, silence};
@@ -93,7 +93,9 @@ fn claim_does_not_overtake_the_release_of_a_dropped_guard_on_another_path() {
         direct.hold(Up);
         drop(guard);
         // Under this load, claims take the command connection.
-        let others = join_all((0..10).map(|number| process.locks.mutex(format!("n{number}")).try_lock()));
+        let others = join_all((0..10).map(|number| {
+            process.locks.mutex(format!("n{number}")).try_lock().map(NoneIfBusy::none_if_busy)
+        }));
         let delay = async {
             sleep(ms(100)).await;
             direct.open(Up);
@@ -194,7 +196,7 @@ fn user_who_cannot_count_subscribers_gets_one_holder_behind_a_cluster_proxy() {
         sleep(secs(1)).await;
         guard.unlock().await.unwrap();
         let _guard = waiter.await;
-        assert!(first.locks.mutex("a").try_lock().await.unwrap().is_none(), "two holders");
+        assert!(first.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_none(), "two holders");
     });
 }
 

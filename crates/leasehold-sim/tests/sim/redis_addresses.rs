@@ -7,7 +7,7 @@ use std::sync::Arc;
 use leasehold::clock::{now, sleep};
 use leasehold::store::{Name, Renewal, Store};
 use leasehold::stores::redis::{ClusterConfig, ClusterStore, RedisConfig, RedisStore};
-use leasehold::{ErrorKind, Guard, Locks, Released, Result, Status};
+use leasehold::{ErrorKind, Guard, Locks, NoneIfBusy, Released, Result, Status};
 use leasehold_sim::backend::Backend;
 use leasehold_sim::machine::{Machine, Role};
 use leasehold_sim::network::{
@@ -53,7 +53,7 @@ pub(crate) fn has(backend: &dyn Backend, name: &str) -> bool {
 
 /// Takes a lock, and checks which server has it.
 pub(crate) async fn assert_granted_by(backend: &dyn Backend, locks: &Locks, name: &str) {
-    let guard = locks.mutex(name).try_lock().await.unwrap().unwrap();
+    let guard = locks.mutex(name).try_lock().await.unwrap();
     assert!(has(backend, name), "another server has granted {name}");
     guard.unlock().await.unwrap();
 }
@@ -75,7 +75,7 @@ fn holder_renews_and_releases_while_dns_is_down_but_nothing_is_granted() {
                 sleep(secs(60)).await;
                 assert_eq!(guard.status(), Status::Held);
             }
-            let error = locks.mutex("b").try_lock().await.unwrap_err();
+            let error = locks.mutex("b").try_lock().await.none_if_busy().unwrap_err();
             assert!(error.to_string().contains("DNS lookup of db"), "{error}");
             assert_eq!(guard.unlock().await.unwrap(), Released::Released);
             point_at([&redis.0]);
@@ -253,7 +253,7 @@ fn refusal_does_not_settle_an_earlier_unknown_outcome() {
         let locks = Locks::over(open("redis://db").await.unwrap()).unwrap();
         silence(Machine::current(), servers.shard.master().machine);
         fail_over(&servers, 1);
-        assert_eq!(locks.mutex("a").try_lock().await.unwrap_err().kind(), ErrorKind::Unknown);
+        assert_eq!(locks.mutex("a").try_lock().await.none_if_busy().unwrap_err().kind(), ErrorKind::Unknown);
     });
 }
 
@@ -302,7 +302,7 @@ fn error_says_why_a_master_of_an_earlier_epoch_is_not_dialled() {
                 cut(Machine::current(), old, secs(600));
             }
             sleep(secs(7)).await;
-            let error = locks.mutex("b").try_lock().await.unwrap_err();
+            let error = locks.mutex("b").try_lock().await.none_if_busy().unwrap_err();
             assert!(error.to_string().contains("from before epoch 1"), "{error}");
             sleep(secs(30)).await;
             assert_eq!(guard.status(), Status::Held);
@@ -325,7 +325,7 @@ fn holder_follows_the_manuals_promotion_by_hand_in_time() {
             servers.shard.promote(2);
             let url = format!("redis+sentinel://{}/mymaster", hosts(&servers.sentinels));
             let rival = Locks::over(open(&url).await.unwrap()).unwrap();
-            assert!(rival.mutex("b").try_lock().await.unwrap().is_none());
+            assert!(rival.mutex("b").try_lock().await.none_if_busy().unwrap().is_none());
             assert_eq!(guard.status(), Status::Held);
         });
     }
@@ -376,7 +376,7 @@ fn stranger_at_the_masters_address_needs_the_word_of_a_sentinel() {
         swap_addresses(master.address, stranger.0.address);
         disconnect(master);
         sleep(secs(1)).await;
-        locks.mutex("b").try_lock().await.unwrap_err();
+        locks.mutex("b").try_lock().await.none_if_busy().unwrap_err();
         fail_over(&servers, 2);
         sleep(secs(40)).await;
         assert_eq!(guard.status(), Status::Held);
@@ -418,7 +418,7 @@ fn stranger_at_the_address_of_a_clusters_master_is_not_used() {
             point_at(nodes(&theirs));
             disconnect(master);
             sleep(secs(5)).await;
-            let error = locks.mutex("{a}2").try_lock().await.unwrap_err();
+            let error = locks.mutex("{a}2").try_lock().await.none_if_busy().unwrap_err();
             assert!(error.to_string().contains("does not belong to the cluster"), "{error}");
             ours.switch_over(number).await;
             sleep(secs(40)).await;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use leasehold::Mode;
 use leasehold::admin::Query;
 use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Name, Store as _};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
+use leasehold::{Mode, NoneIfBusy};
 use leasehold_chaos::resp::{Client, Reply, parse_reply};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_sim::backend::add;
@@ -198,7 +198,17 @@ fn tour_of_a_grace() {
                 guards.push(process.locks.mutex(name).mode(mode).ttl(secs(9)).lock().await.unwrap());
             }
             redis.flush();
-            assert!(process.locks.mutex("a").ttl(secs(9)).lock_for(secs(12)).await.unwrap().is_none());
+            assert!(
+                process
+                    .locks
+                    .mutex("a")
+                    .ttl(secs(9))
+                    .lock_for(secs(12))
+                    .await
+                    .none_if_busy()
+                    .unwrap()
+                    .is_none()
+            );
             for guard in guards {
                 guard.unlock().await.unwrap();
             }
@@ -217,10 +227,10 @@ fn tour_of_the_default_grace() {
         for snapshot in [redis.snapshot(), Snapshot::default()] {
             redis.restart_from(snapshot, secs(1));
             sleep(secs(2)).await;
-            assert!(process.locks.mutex("a").lock_for(secs(8)).await.unwrap().is_none());
+            assert!(process.locks.mutex("a").lock_for(secs(8)).await.none_if_busy().unwrap().is_none());
         }
         redis.flush();
-        assert!(process.locks.mutex("a").try_lock().await.unwrap().is_none());
+        assert!(process.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_none());
     });
 }
 

@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
-use leasehold::Locks;
 use leasehold::clock::sleep;
 use leasehold::store::Name;
 use leasehold::stores::redis::{ClusterConfig, ClusterStore};
+use leasehold::{Locks, NoneIfBusy};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::machine::Role;
 use leasehold_sim::network::swap_addresses;
@@ -38,7 +38,7 @@ fn slot_map_of_a_node_that_has_joined_another_cluster_is_not_used() {
         let locks = connect(&[&removed]).await;
         ours.switch_over(0).await;
         removed.join_cluster_of(theirs.shards[0].master());
-        let guard = locks.mutex(NAME).wait_for_store(true).lock_for(secs(20)).await.unwrap().unwrap();
+        let guard = locks.mutex(NAME).wait_for_store(true).lock_for(secs(20)).await.unwrap();
         assert_eq!(holders(&*ours, guard.name()), [guard.claim_id()]);
         assert_eq!(theirs.holds(guard.name()), []);
     });
@@ -53,7 +53,7 @@ fn seed_of_another_cluster_grants_nothing_once_it_has_recovered() {
         stranger.set_cluster_down(true);
         let locks = connect(&[master, ours.shards[1].master()]).await;
         stranger.set_cluster_down(false);
-        let error = locks.mutex(NAME).try_lock().await.unwrap_err();
+        let error = locks.mutex(NAME).try_lock().await.none_if_busy().unwrap_err();
         assert!(error.to_string().contains("does not belong to the cluster"), "{error}");
         sleep(secs(1)).await;
         assert_eq!(theirs.holds(&Name::new(NAME).unwrap()), []);

@@ -3,10 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Claim, Held, Withdrawal};
-use leasehold::{Fairness, Released, Status};
+use leasehold::{Fairness, NoneIfBusy, Released, Status};
 use leasehold_sim::backend::{Backend, add};
 use leasehold_sim::network::Direction::{Down, Up};
 use leasehold_sim::network::{self, connections};
@@ -60,7 +61,8 @@ fn late_withdrawal_does_not_free_the_lock_of_a_guard() {
             sleep(ms(130)).await;
             contest.hand_off().await;
         };
-        let (guard, ()) = join(process.locks.mutex("a").lock_for(secs(1)), cross).await;
+        let (guard, ()) =
+            join(process.locks.mutex("a").lock_for(secs(1)).map(NoneIfBusy::none_if_busy), cross).await;
         let guard = guard.unwrap().expect("the message suffices");
         command.open(Up);
         sleep(ms(100)).await;
@@ -194,7 +196,7 @@ fn many_waiters_withdraw_in_batches_and_within_their_overtime() {
             let holder = take(&*process.store, &claim("a", TTL)).await;
             let time_out = async |number: u64| {
                 let (began, limit) = (now(), ms(1000 + 4 * number));
-                assert!(process.locks.mutex("a").lock_for(limit).await.unwrap().is_none());
+                assert!(process.locks.mutex("a").lock_for(limit).await.none_if_busy().unwrap().is_none());
                 assert!((limit..limit + ms(30)).contains(&now().since(began)));
             };
             join_all((0..61).map(time_out)).await;
@@ -215,7 +217,7 @@ fn many_waiters_time_out_in_cohorts_while_their_queue_moves() {
             let mutex = process.locks.mutex("a").ttl(ms(500));
             let time_out = async |number: u64| {
                 let (began, limit) = (now(), ms(1000 + 4 * number));
-                assert!(mutex.lock_for(limit).await.unwrap().is_none());
+                assert!(mutex.lock_for(limit).await.none_if_busy().unwrap().is_none());
                 assert!((limit..limit + ms(26)).contains(&now().since(began)), "{number}");
             };
             join_all((0..200).map(time_out)).await;
@@ -233,10 +235,11 @@ fn newcomer_is_queued_behind(limits: Vec<Duration>, max_queue: u32) {
         take(&*process.store, &claim("a", TTL)).await;
         let other = Process::start(process.layout.clone()).await;
         let mutex = process.locks.mutex("a");
-        let many = join_all(limits.into_iter().map(|limit| mutex.lock_for(limit)));
+        let many =
+            join_all(limits.into_iter().map(|limit| mutex.lock_for(limit).map(NoneIfBusy::none_if_busy)));
         let newcomer = async {
             sleep(LIMIT + ms(8)).await;
-            other.locks.mutex("a").max_queue(max_queue).lock_for(ms(50)).await
+            other.locks.mutex("a").max_queue(max_queue).lock_for(ms(50)).await.none_if_busy()
         };
         let (replies, reply) = join(many, newcomer).await;
         assert!(replies.iter().all(|reply| matches!(reply, Ok(None))));
@@ -268,7 +271,7 @@ fn waiting_for_a_cohort_is_part_of_the_overtime() {
         take(&*process.store, &claim("a", TTL)).await;
         let time_out = async |number: u64| {
             let (began, limit) = (now(), LIMIT + ms(4 * number));
-            assert!(process.locks.mutex("a").lock_for(limit).await.unwrap().is_none());
+            assert!(process.locks.mutex("a").lock_for(limit).await.none_if_busy().unwrap().is_none());
             assert!((limit + ms(100)..limit + ms(102)).contains(&now().since(began)), "{number}");
         };
         let withhold_replies = async {
@@ -292,8 +295,11 @@ fn waiter_takes_a_hand_off_while_it_waits_for_its_cohort() {
             sleep(LIMIT + ms(5)).await;
             other.store.release(&holder).await.unwrap();
         };
-        let (replies, ()) =
-            join(join_all(limits.into_iter().map(|limit| mutex.lock_for(limit))), release).await;
+        let (replies, ()) = join(
+            join_all(limits.into_iter().map(|limit| mutex.lock_for(limit).map(NoneIfBusy::none_if_busy))),
+            release,
+        )
+        .await;
         let Ok(Some(guard)) = &replies[40] else { panic!("{:?}", replies[40]) };
         assert_eq!(holders(&*redis, guard.name()), [guard.claim_id()]);
     });
@@ -306,7 +312,7 @@ fn new_position_of_a_waiter_that_waits_for_its_cohort_does_not_extend_its_overti
         // The waiters are refreshed every 200 ms, and so once while the replies are withheld.
         let (mutex, began) = (process.locks.mutex("a").ttl(ms(600)), now());
         let wait = async |limit: Duration| {
-            drop(mutex.lock_for(limit).await);
+            drop(mutex.lock_for(limit).await.none_if_busy());
             now().since(began)
         };
         let limits = [vec![ms(900); 40], vec![ms(1080)], vec![ms(1300); 40]].concat();
@@ -339,7 +345,7 @@ fn replicas_confirm_a_late_hand_off_to_many_waiters_in_one_round_trip() {
         let wait = async |(number, limit): (u64, Duration)| {
             // Each of the first claims has its reply before the next is sent.
             sleep(ms(50 * number.min(41))).await;
-            (mutex.lock_for(began.plus(limit).since(now())).await, now().since(began))
+            (mutex.lock_for(began.plus(limit).since(now())).await.none_if_busy(), now().since(began))
         };
         let release = async {
             sleep(ms(3995)).await;
@@ -364,8 +370,15 @@ fn grace_that_refuses_a_withdrawal_is_reported_by_local_waiters() {
                 sleep(LIMIT.saturating_sub(ms(5))).await;
                 redis.flush();
             };
-            assert!(join(plain.lock_for(LIMIT), flush).await.0.unwrap_err().grace_left().is_some());
-            assert!(local.lock_for(ms(1)).await.unwrap_err().grace_left().is_some());
+            assert!(
+                join(plain.lock_for(LIMIT).map(NoneIfBusy::none_if_busy), flush)
+                    .await
+                    .0
+                    .unwrap_err()
+                    .grace_left()
+                    .is_some()
+            );
+            assert!(local.lock_for(ms(1)).await.none_if_busy().unwrap_err().grace_left().is_some());
         });
         script.await;
     });

@@ -9,7 +9,7 @@ use leasehold::admin::{Query, Record};
 use leasehold::clock::sleep;
 use leasehold::store::{Claim, Held, Name, Renewal, Store as _};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{ErrorKind, FencingToken, Locks, Released, Status};
+use leasehold::{ErrorKind, FencingToken, Locks, NoneIfBusy, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::Fate::{Delivered, Lost};
 use leasehold_sim::network::{script, set_distance, take_down};
@@ -36,7 +36,7 @@ fn waiters_that_have_only_the_old_nodes_split_no_vote() {
                 on(ring(old), async move |it| drop(enqueue(&*it.store, &waiter).await)).await;
             }
             on(Layout::Quorum([0, 2, 4].map(ring).into()), async |it| {
-                assert!(it.locks.mutex("a").try_lock().await.unwrap().is_none());
+                assert!(it.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_none());
             })
             .await;
         });
@@ -49,7 +49,7 @@ fn waiter_that_is_handed_the_old_node_at_its_limit_reports_that_the_new_one_is_d
         let [old, new] = nodes();
         let (holder, waiter) = (Process::start(Layout::Node(0)).await, Process::start(ring(0)).await);
         let guard = holder.run(async |it| it.locks.mutex("a").lock().await.unwrap()).await;
-        let waiting = waiter.run(async |it| it.locks.mutex("a").lock_for(ms(15)).await);
+        let waiting = waiter.run(async |it| it.locks.mutex("a").lock_for(ms(15)).await.none_if_busy());
         let hand_over = async {
             sleep(ms(10)).await;
             take_down(new.machine, secs(10));
@@ -75,7 +75,7 @@ fn dead_node_fails_only_its_own_names() {
             let mut failures = 0;
             for name in (0..40).map(|number| format!("n{number}")) {
                 sleep(ms(200)).await;
-                let has_failed = locks.mutex(&name).try_lock().await.is_err();
+                let has_failed = locks.mutex(&name).try_lock().await.none_if_busy().is_err();
                 assert_eq!(has_failed, ring.node_of(&Name::new(&name).unwrap()) == "dead", "{name}");
                 failures += u32::from(has_failed);
             }
@@ -306,7 +306,7 @@ fn distant_permit_agrees_on_a_token_while_a_nearer_one_loops() {
             }
         });
         let waiting = distant.run(async move |it| {
-            let reply = it.locks.semaphore("a", 2).acquire_for(secs(5)).await;
+            let reply = it.locks.semaphore("a", 2).acquire_for(secs(5)).await.none_if_busy();
             is_done.set(true);
             reply.unwrap().expect("a permit is free").unlock().await.unwrap();
         });

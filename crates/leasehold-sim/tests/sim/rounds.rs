@@ -1,10 +1,11 @@
 //! The rounds and attempts in which a quorum or a changing ring takes its nodes.
 
+use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
-use leasehold::ErrorKind;
 use leasehold::clock::host::Branch;
 use leasehold::clock::sleep;
 use leasehold::store::{Held, Store};
+use leasehold::{ErrorKind, NoneIfBusy};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::Fate::{Delivered, Refused, Slow, SlowReply};
@@ -109,7 +110,7 @@ fn waiters_do_not_pass_the_old_node_around_while_the_new_one_is_down() {
         on(ring(0), async move |process| {
             let mutex = process.locks.mutex("a");
             let guard = mutex.lock().await.unwrap();
-            let waiters = join_all([(); 4].map(|()| mutex.lock_for(secs(4))));
+            let waiters = join_all([(); 4].map(|()| mutex.lock_for(secs(4)).map(NoneIfBusy::none_if_busy)));
             let outage = async {
                 sleep(secs(1)).await;
                 take_down(new.machine, secs(60));
@@ -133,7 +134,7 @@ fn fault_of_a_minority_fails_no_claim() {
             for name in ["a", "b"] {
                 let began = elapsed();
                 // The checker of the seeded runs is the judge, so that the planted bug tests it too.
-                if let Err(error) = process.locks.mutex(name).try_lock().await {
+                if let Err(error) = process.locks.mutex(name).try_lock().await.none_if_busy() {
                     checks::check_claim_error(&error, began, &process.layout);
                 }
                 sleep(secs(5)).await;

@@ -12,7 +12,7 @@ use leasehold::clock::host::Branch;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::keyed::KeyedLocks;
 use leasehold::store::Name;
-use leasehold::{ErrorKind, Fairness, Mode, Mutex, Owner, Retry};
+use leasehold::{ErrorKind, Fairness, Mode, Mutex, NoneIfBusy, Owner, Retry};
 use leasehold_sim::network::Direction::Down;
 use leasehold_sim::network::Fate::{Lost, Slow};
 use leasehold_sim::network::{self, connections};
@@ -80,9 +80,10 @@ fn answer_that_a_caller_has_not_read_is_not_late() {
     let report = scripted(async {
         let fleet = Fleet::start("redis", 1, 0, 1).await;
         let _held = fleet.hold().await;
-        let first = fleet.call_with(0, 0, 0, async |mutex| mutex.lock_for(ms(500)).await);
+        let first = fleet.call_with(0, 0, 0, async |mutex| mutex.lock_for(ms(500)).await.none_if_busy());
         let stalled = fleet.call_with(0, 0, 0, async |mutex| {
-            let mut calls = Box::pin(join_all([(); 3].map(|()| mutex.lock_for(ms(500)))));
+            let mut calls =
+                Box::pin(join_all([(); 3].map(|()| mutex.lock_for(ms(500)).map(NoneIfBusy::none_if_busy))));
             assert!((&mut calls).now_or_never().is_none());
             sleep(ms(300)).await;
             calls.await.pop().unwrap()
@@ -113,7 +114,9 @@ fn caller_with_a_longer_limit_or_none_joins_the_queue_itself() {
     during_a_flood(700, async |fleet| {
         let cancelled = |limit| {
             fleet.call_with(0, SETTLED + 50, 0, async move |mutex| {
-                timeout_at(now().plus(ms(50)), mutex.lock_for(limit)).await.unwrap_or(Ok(None))
+                timeout_at(now().plus(ms(50)), mutex.lock_for(limit).map(NoneIfBusy::none_if_busy))
+                    .await
+                    .unwrap_or(Ok(None))
             })
         };
         let calls = join_all([ms(LIMIT * 9 / 8), ms(LIMIT * 5 / 4), std::time::Duration::MAX].map(cancelled));
@@ -171,7 +174,9 @@ fn claims_of_two(change: fn(Mutex) -> Mutex) -> usize {
     let result = added.clone();
     during_a_flood(700, async move |fleet| {
         let call = |_| {
-            fleet.call_with(0, SETTLED + 50, 0, async move |mutex| change(mutex).lock_for(ms(LIMIT)).await)
+            fleet.call_with(0, SETTLED + 50, 0, async move |mutex| {
+                change(mutex).lock_for(ms(LIMIT)).await.none_if_busy()
+            })
         };
         added.set(join(join_all((0..2).map(call)), fleet.queued_at(SETTLED + 90)).await.1 - SHARED);
     });
@@ -206,7 +211,11 @@ fn is_held_back(store: &'static str, change: fn(Mutex) -> Mutex) -> bool {
         } else {
             Box::new(fleet.hold().await)
         };
-        let call = |at| fleet.call_with(0, at, 0, async move |mutex| change(mutex).lock_for(ms(LIMIT)).await);
+        let call = |at| {
+            fleet.call_with(0, at, 0, async move |mutex| {
+                change(mutex).lock_for(ms(LIMIT)).await.none_if_busy()
+            })
+        };
         // The first come too close together to show that the holder is slow.
         let times = [0].into_iter().chain([20; 9]).chain([LIMIT + 15; 5]);
         assert_eq!(served_and_busy(&join_all(times.map(call)).await), (0, 15));
@@ -276,8 +285,11 @@ fn beside_a_flood(gap: u64, change: fn(Mutex) -> Mutex, check: fn(&[&Call], &[&C
     holding_back(async move {
         let fleet = Fleet::start("memory", 2, 0, 1).await;
         let flood = join_all((0..600).map(|n| fleet.call(0, 5 * n, LIMIT, 20)));
-        let call =
-            |n| fleet.call_with(1, gap * n, 20, async move |mutex| change(mutex).lock_for(ms(LIMIT)).await);
+        let call = |n| {
+            fleet.call_with(1, gap * n, 20, async move |mutex| {
+                change(mutex).lock_for(ms(LIMIT)).await.none_if_busy()
+            })
+        };
         let (flood, others) = join(flood, join_all((0..3000 / gap).map(call))).await;
         let [flood, others] =
             [&flood, &others].map(|all| all.iter().filter(|it| it.began > 1000).collect::<Vec<_>>());
@@ -373,7 +385,7 @@ fn answer_that_is_read_late_does_not_make_a_later_caller_busy() {
         let patient = join_all((0..8).map(|_| fleet.call(0, 0, 2000, 0)));
         let first_timeout = fleet.call(0, 20, LIMIT, 0);
         let slow_poller = fleet.call_with(0, 240, 0, async |mutex| {
-            let mut call = Box::pin(mutex.lock_for(ms(LIMIT)));
+            let mut call = Box::pin(mutex.lock_for(ms(LIMIT)).map(NoneIfBusy::none_if_busy));
             assert!((&mut call).now_or_never().is_none());
             sleep(ms(170)).await;
             call.await
@@ -394,7 +406,7 @@ fn grant_that_is_read_late_does_not_make_a_later_caller_busy() {
         let fleet = Fleet::start("redis", 1, 0, 1).await;
         let held = fleet.hold().await;
         let slow_reader = fleet.call_with(0, 0, 300, async |mutex| {
-            let mut call = Box::pin(mutex.lock_for(secs(2)));
+            let mut call = Box::pin(mutex.lock_for(secs(2)).map(NoneIfBusy::none_if_busy));
             assert!(timeout_at(now().plus(ms(30)), &mut call).await.is_none());
             sleep(ms(420)).await;
             call.await
@@ -416,7 +428,9 @@ fn grant_that_is_read_late_does_not_make_a_later_caller_busy() {
 fn failed_renewal_of_an_old_grant_does_not_make_a_later_caller_busy() {
     holding_back(async {
         let fleet = Fleet::start("memory", 1, 0, 1).await;
-        let lock = async |mutex: Mutex| mutex.ttl(ms(240)).wait_for_store(true).lock_for(ms(LIMIT)).await;
+        let lock = async |mutex: Mutex| {
+            mutex.ttl(ms(240)).wait_for_store(true).lock_for(ms(LIMIT)).await.none_if_busy()
+        };
         // An outage gathers a crowd, although the lock is free.
         network::take_down(servers()[0], ms(230));
         let neglected = join_all((0..8).map(|_| {
@@ -485,7 +499,7 @@ fn grace_period_that_refuses_a_try_is_reported_by_held_back_callers() {
         let later = async {
             fleet.sleep_until(SETTLED + 80).await;
             redis.flush();
-            let tried = fleet.call_with(0, 0, 0, async |mutex| mutex.try_lock().await).await;
+            let tried = fleet.call_with(0, 0, 0, async |mutex| mutex.try_lock().await.none_if_busy()).await;
             [tried, fleet.call(0, 0, 20, 0).await]
         };
         for call in join(flood(&fleet, 0..SETTLED + 80), later).await.1 {
@@ -582,7 +596,7 @@ fn forgotten_future_blocks_later_callers_for_only_two_limits() {
         let mut fleet = Fleet::start("redis", 1, 0, 3).await;
         let turns = fleet.take_turns(900).await;
         let forgotten = fleet.call_with(0, SETTLED, 0, async |mutex| {
-            let mut call = Box::pin(mutex.lock_for(ms(LIMIT)));
+            let mut call = Box::pin(mutex.lock_for(ms(LIMIT)).map(NoneIfBusy::none_if_busy));
             assert!((&mut call).now_or_never().is_none());
             sleep(secs(2)).await;
             Ok(None)
@@ -612,7 +626,9 @@ fn cancelled_callers_leave_nothing_in_the_store_or_in_memory() {
         let crowds = || format!("{:?}", fleet.processes[0].locks).contains("Crowds(1)");
         let cancel_at_500 = |at: u64| {
             fleet.call_with(0, at, 0, async move |mutex| {
-                timeout_at(now().plus(ms(500 - at)), mutex.lock_for(ms(LIMIT))).await.unwrap_or(Ok(None))
+                timeout_at(now().plus(ms(500 - at)), mutex.lock_for(ms(LIMIT)).map(NoneIfBusy::none_if_busy))
+                    .await
+                    .unwrap_or(Ok(None))
             })
         };
         let observer = async { (fleet.queued_at(490).await, crowds()) };
@@ -638,7 +654,7 @@ fn panic_of_the_callers_task_leaves_nothing_after_close() {
                     assert_eq!(fleet.queued(), SHARED);
                     resume_unwind(Box::new(()));
                 }
-                mutex.lock_for(ms(LIMIT)).await
+                mutex.lock_for(ms(LIMIT)).await.none_if_busy()
             };
             let calls = AssertUnwindSafe(join_all((0..=500).step_by(20).map(call)));
             assert!(calls.catch_unwind().await.unwrap_err().is::<()>());

@@ -2,7 +2,7 @@
 
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Claim, Renewal};
-use leasehold::{ErrorKind, Mode, Released, Status};
+use leasehold::{ErrorKind, Mode, NoneIfBusy, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add, backends};
 use leasehold_sim::network::Fate::{Delivered, Late, Lost, Refused, Slow};
 use leasehold_sim::network::{self, script};
@@ -44,7 +44,7 @@ fn consul_repeats_a_renewal_on_a_new_connection_although_the_pool_is_newer() {
                 network::silence(process.machine, consul.servers()[0]);
                 sleep(secs(1)).await;
                 // Its short TTL makes this call give up the silent connections before a renewal does.
-                drop(process.locks.mutex("b").ttl(secs(3)).try_lock().await);
+                drop(process.locks.mutex("b").ttl(secs(3)).try_lock().await.none_if_busy());
                 assert_eq!(guard.status(), Status::Held);
             }
         })
@@ -135,7 +135,7 @@ fn consul_asks_for_its_first_session_again_on_a_new_connection() {
         let consul = Consul::start();
         on(add(consul.clone()), async move |process| {
             network::silence(process.machine, consul.servers()[0]);
-            assert!(process.locks.mutex("a").try_lock().await.unwrap().is_some());
+            assert!(process.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some());
         })
         .await;
     });

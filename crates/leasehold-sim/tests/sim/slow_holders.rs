@@ -6,6 +6,7 @@ use std::task::Poll;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all, join3};
+use leasehold::NoneIfBusy;
 use leasehold::clock::host::Branch;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::Name;
@@ -95,7 +96,7 @@ fn answer_that_is_read_late_does_not_suspend_the_excuse() {
         let fleet = Fleet::start("redis", 1, 0, 100).await;
         let _held = fleet.hold().await;
         let slow_reader = fleet.call_with(0, 1210, 0, async |mutex| {
-            let mut call = Box::pin(mutex.lock_for(ms(LIMIT)));
+            let mut call = Box::pin(mutex.lock_for(ms(LIMIT)).map(NoneIfBusy::none_if_busy));
             assert!((&mut call).now_or_never().is_none());
             sleep(ms(300)).await;
             call.await
@@ -204,7 +205,9 @@ fn overdue_answer_suspends_the_excuse() {
         };
         let cancelled = join_all([1220, 1230].map(|at| {
             fleet.call_with(0, at, 0, async |mutex| {
-                timeout_at(now().plus(ms(200)), mutex.lock_for(ms(LIMIT))).await.unwrap_or(Ok(None))
+                timeout_at(now().plus(ms(200)), mutex.lock_for(ms(LIMIT)).map(NoneIfBusy::none_if_busy))
+                    .await
+                    .unwrap_or(Ok(None))
             })
         }));
         // The first finds an answer overdue. When the second arrives, nobody awaits that answer any more.
@@ -255,7 +258,11 @@ fn new_claims_do_not_keep_a_caller_of_a_busy_executor_beyond_its_limit() {
     holding_back(async {
         let mut fleet = Fleet::start("redis", 1, 0, 1).await;
         let _turns = fleet.take_turns(2200).await;
-        let call = |at| fleet.call_with(0, at, 0, async |mutex| lagging(20, mutex.lock_for(ms(LIMIT))).await);
+        let call = |at| {
+            fleet.call_with(0, at, 0, async |mutex| {
+                lagging(20, mutex.lock_for(ms(LIMIT)).map(NoneIfBusy::none_if_busy)).await
+            })
+        };
         // A slow holder follows the overload, so the claims grow while callers time out.
         let (_held, calls) = join(fleet.hold(), join_all((0..4500).step_by(50).map(call))).await;
         let longest = calls.iter().map(|call| call.answered - call.began).max().unwrap();

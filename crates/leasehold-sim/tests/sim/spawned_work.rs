@@ -7,7 +7,7 @@ use futures_util::future::join;
 use leasehold::blocking::block_on;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::testing::World;
-use leasehold::{ErrorKind, Guard, Result};
+use leasehold::{ErrorKind, Guard, NoneIfBusy, Result};
 use leasehold_sim::checks;
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::random::{ms, secs};
@@ -69,9 +69,9 @@ fn lock_of_work_that_its_runtime_drops_is_not_released() {
     drop(runtime);
     block_on(locks.clone().close());
     world.blocking_advance(secs(8));
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
     world.blocking_advance(secs(3));
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_some());
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_some());
 }
 
 #[test]
@@ -85,5 +85,5 @@ fn lock_of_work_that_its_runtime_drops_before_it_began_is_released() {
     drop(runtime);
     assert_eq!(block_on(result).unwrap_err().kind(), ErrorKind::Lost);
     block_on(locks.close());
-    assert!(block_on(world.locks().mutex("a").try_lock()).unwrap().is_some());
+    assert!(block_on(world.locks().mutex("a").try_lock()).none_if_busy().unwrap().is_some());
 }

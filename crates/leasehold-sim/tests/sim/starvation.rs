@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use leasehold::NoneIfBusy;
 use leasehold::clock::{now, sleep};
 use leasehold_sim::backend::{Backend, add};
 use leasehold_sim::process::Process;
@@ -63,9 +64,9 @@ impl Workers {
                 sleep(ms(fastrand::u64(100..400))).await;
                 let began = now();
                 let reply = if self.waiter_races {
-                    process.locks.election("a").campaign_for(LIMIT).await
+                    process.locks.election("a").campaign_for(LIMIT).await.none_if_busy()
                 } else {
-                    process.locks.mutex("a").lock_for(LIMIT).await
+                    process.locks.mutex("a").lock_for(LIMIT).await.none_if_busy()
                 };
                 let is_granted = matches!(reply, Ok(Some(_)));
                 drop(reply);
@@ -115,7 +116,8 @@ fn lone_worker_on_consul_loses_under_a_tenth() {
         let time = async |waits: bool| {
             let (mutex, began) = (process.locks.mutex("a"), now());
             for _ in 0..200 {
-                let guard = if waits { mutex.lock().await.map(Some) } else { mutex.try_lock().await };
+                let guard =
+                    if waits { mutex.lock().await.map(Some) } else { mutex.try_lock().await.none_if_busy() };
                 sleep(ms(30)).await;
                 guard.unwrap().unwrap().unlock().await.unwrap();
             }
@@ -150,7 +152,7 @@ fn short_wait_on_consul_gets_a_free_lock_during_the_pause() {
         let guard = mutex.lock().await.unwrap();
         sleep(secs(2)).await;
         guard.unlock().await.unwrap();
-        assert!(mutex.lock_for(ms(50)).await.unwrap().is_some());
+        assert!(mutex.lock_for(ms(50)).await.none_if_busy().unwrap().is_some());
     });
 }
 

@@ -7,7 +7,7 @@ use futures_util::future::{join_all, select};
 use leasehold::clock::host::Branch;
 use leasehold::clock::sleep;
 use leasehold::store::Name;
-use leasehold::{Error, Guard, Mode, Mutex};
+use leasehold::{Error, Guard, Mode, Mutex, NoneIfBusy};
 use leasehold_sim::backend::{Layout, backends};
 use leasehold_sim::checks::Belief;
 use leasehold_sim::machine::{Machine, elapsed};
@@ -90,7 +90,7 @@ impl Fleet {
             let wait_once = process.run(async |process| {
                 let mutex = process.locks.mutex("b");
                 let _held = mutex.lock().await.unwrap();
-                assert!(mutex.lock_for(secs(1)).await.unwrap().is_none());
+                assert!(mutex.lock_for(secs(1)).await.none_if_busy().unwrap().is_none());
             });
             wait_once.await;
         }
@@ -153,7 +153,8 @@ impl Fleet {
 
     /// Calls `lock_for` in a process at the time `at`, and keeps the lock for `work` ms.
     pub(crate) async fn call(&self, process: usize, at: u64, limit: u64, work: u64) -> Call {
-        self.call_with(process, at, work, async move |mutex| mutex.lock_for(ms(limit)).await).await
+        self.call_with(process, at, work, async move |mutex| mutex.lock_for(ms(limit)).await.none_if_busy())
+            .await
     }
 
     /// The same with any way to lock.

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
 use leasehold::clock::sleep;
 use leasehold::keyed::KeyedLocks;
-use leasehold::{ErrorKind, Fairness, LockOptions, Locks, Mode, Mutex, Result, Retry};
+use leasehold::{ErrorKind, Fairness, LockOptions, Locks, Mode, Mutex, NoneIfBusy, Result, Retry};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network;
 use leasehold_sim::random::{ms, secs};
@@ -140,7 +141,7 @@ fn local_waiter_whose_turn_comes_in_an_outage_reports_it_and_outlasts_it() {
         let waiting = process.run(async move |it| {
             let mutex = local_first(it.locks.mutex("a"));
             let second = mutex.clone().on_outage(move |_| _ = counted.fetch_add(1, Ordering::Relaxed));
-            join(mutex.lock_for(secs(2)), second.lock()).await.1.map(drop)
+            join(mutex.lock_for(secs(2)).map(NoneIfBusy::none_if_busy), second.lock()).await.1.map(drop)
         });
         sleep(secs(1)).await;
         network::take_down(servers()[0], secs(20));

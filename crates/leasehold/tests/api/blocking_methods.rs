@@ -7,7 +7,9 @@ use leasehold::blocking::{self, Guard, Locks};
 use leasehold::once::{DAY, JobState, Outcome, Schedule, State};
 use leasehold::store::{Name, Renewal};
 use leasehold::testing::World;
-use leasehold::{ErrorKind, Fairness, LockOptions, Loss, Mode, Owner, Released, Retry, RunOutcome, Status};
+use leasehold::{
+    ErrorKind, Fairness, LockOptions, Loss, Mode, NoneIfBusy, Owner, Released, Retry, RunOutcome, Status,
+};
 
 use crate::common::{ms, secs};
 
@@ -58,7 +60,10 @@ fn mutex_and_guard() {
     assert_eq!(mutex.clone().mode(Mode::Shared).run(Guard::mode).unwrap(), Mode::Shared);
     assert_eq!(mutex.try_run(Guard::status).unwrap(), Some(Status::Held));
     let guard = mutex.lock().unwrap();
-    assert!(mutex.try_lock().unwrap().is_none() && mutex.lock_for(BRIEFLY).unwrap().is_none());
+    assert!(
+        mutex.try_lock().none_if_busy().unwrap().is_none()
+            && mutex.lock_for(BRIEFLY).none_if_busy().unwrap().is_none()
+    );
     let holder = locks.show(guard.name().as_bytes()).unwrap().holder.unwrap();
     assert_eq!((holder.id, holder.token), (Some(guard.claim_id()), Some(guard.fencing_token())));
     assert_eq!((guard.tick(), guard.replicas()), (None, None));
@@ -91,10 +96,10 @@ fn semaphore() {
     assert_eq!(permits.try_run(Guard::mode).unwrap(), Some(one));
     assert_eq!(permits.run_many(2, Guard::mode).unwrap(), two);
     let held = permits.acquire_many(2).unwrap();
-    assert!(permits.try_acquire_many(2).unwrap().is_none());
-    assert!(permits.acquire_many_for(2, BRIEFLY).unwrap().is_none());
-    let last = permits.acquire_for(TTL).unwrap().unwrap();
-    assert!(permits.try_acquire().unwrap().is_none());
+    assert!(permits.try_acquire_many(2).none_if_busy().unwrap().is_none());
+    assert!(permits.acquire_many_for(2, BRIEFLY).none_if_busy().unwrap().is_none());
+    let last = permits.acquire_for(TTL).unwrap();
+    assert!(permits.try_acquire().none_if_busy().unwrap().is_none());
     assert_eq!((held.mode(), last.mode()), (two, one));
 }
 
@@ -103,10 +108,12 @@ fn read_write_lock() {
     let lock = connect().rw_lock("a");
     assert_eq!(lock.run_read(Guard::mode).unwrap(), Mode::Shared);
     assert_eq!(lock.run_write(Guard::mode).unwrap(), Mode::Exclusive);
-    let readers =
-        [lock.read().unwrap(), lock.try_read().unwrap().unwrap(), lock.read_for(TTL).unwrap().unwrap()];
+    let readers = [lock.read().unwrap(), lock.try_read().unwrap(), lock.read_for(TTL).unwrap()];
     assert!(readers.iter().all(|reader| reader.mode() == Mode::Shared));
-    assert!(lock.try_write().unwrap().is_none() && lock.write_for(BRIEFLY).unwrap().is_none());
+    assert!(
+        lock.try_write().none_if_busy().unwrap().is_none()
+            && lock.write_for(BRIEFLY).none_if_busy().unwrap().is_none()
+    );
 }
 
 #[test]
@@ -117,7 +124,10 @@ fn set_of_locks() {
     assert_eq!(set.try_run(blocking::GuardSet::status).unwrap(), Some(Status::Held));
     assert!(matches!(set.lock().unwrap().run(|held| held.check().is_ok()), RunOutcome::Finished(true)));
     let held = set.lock().unwrap();
-    assert!(set.try_lock().unwrap().is_none() && set.lock_for(BRIEFLY).unwrap().is_none());
+    assert!(
+        set.try_lock().none_if_busy().unwrap().is_none()
+            && set.lock_for(BRIEFLY).none_if_busy().unwrap().is_none()
+    );
     let before = held.valid_until();
     assert!(held.extend(TTL).unwrap() > TTL / 2 && held.remaining() > TTL / 2 && held.valid_until() > before);
     assert!(matches!(held.unlock()[..], [(_, Ok(Released::Released)), (_, Ok(Released::Released))]));
@@ -132,7 +142,7 @@ fn stripes() {
     let guard = striped.stripe_for("key").lock().unwrap();
     assert!(guard.name().to_string().ends_with(&striped.stripe_of("key").to_string()), "{}", guard.name());
     assert!(guard.remaining() > TTL / 2);
-    assert!(striped.all_for(["key", "other"]).try_lock().unwrap().is_none());
+    assert!(striped.all_for(["key", "other"]).try_lock().none_if_busy().unwrap().is_none());
 }
 
 #[test]
@@ -142,7 +152,10 @@ fn election() {
     assert_eq!(election.run(Guard::status).unwrap(), Status::Held);
     assert!(election.leader().unwrap().is_none() && !election.is_leader());
     let term = election.campaign().unwrap();
-    assert!(rival.try_campaign().unwrap().is_none() && rival.campaign_for(BRIEFLY).unwrap().is_none());
+    assert!(
+        rival.try_campaign().none_if_busy().unwrap().is_none()
+            && rival.campaign_for(BRIEFLY).none_if_busy().unwrap().is_none()
+    );
     assert!(election.is_leader());
     let seen = [rival.leader(), rival.observe().interval(BRIEFLY).changed()];
     assert_eq!(seen.map(|leader| leader.unwrap().unwrap().token), [Some(term.fencing_token()); 2]);

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use leasehold::admin::{LockView, Page, Query, Record};
 use leasehold::store::{Acquired, Claim, Held, Name, Store, Ticket};
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{Error, ErrorKind, Locks, Mode, Owner, Result, clock};
+use leasehold::{Error, ErrorKind, Locks, Mode, NoneIfBusy, Owner, Result, clock};
 
 use crate::common::{in_time, locks_over, ms, secs, spawn_lock, started, until_true};
 use crate::support::faults::assert_never_waits_for;
@@ -131,7 +131,8 @@ async fn close_cycle(
     enqueue(&inner, &again);
     *pending_change.lock().unwrap() = Some(Box::new(move || change(&inner, &x, &wait)));
     // Shorter than the three seconds until the next check.
-    let outcome = locks.mutex("x").owner(&me()).deadlock_after(ms(50)).lock_for(ms(2500)).await;
+    let outcome =
+        locks.mutex("x").owner(&me()).deadlock_after(ms(50)).lock_for(ms(2500)).await.none_if_busy();
     assert!(pending_change.lock().unwrap().is_none(), "there was no second scan");
     (store, outcome.map(|guard| guard.is_some()))
 }
@@ -204,11 +205,15 @@ async fn short_or_ownerless_wait_reads_nothing() {
     let _guard = locks.mutex("x").owner(&me()).lock().await.unwrap();
     let other = Owner::new("other");
     let mutex = locks.mutex("x");
-    assert!(mutex.clone().deadlock_after(ms(1)).lock_for(ms(200)).await.unwrap().is_none());
-    assert!(mutex.clone().owner(&other).lock_for(ms(500)).await.unwrap().is_none());
-    assert!(mutex.clone().owner(&me()).deadlock_after(ms(1)).try_lock().await.unwrap().is_none());
+    assert!(mutex.clone().deadlock_after(ms(1)).lock_for(ms(200)).await.none_if_busy().unwrap().is_none());
+    assert!(mutex.clone().owner(&other).lock_for(ms(500)).await.none_if_busy().unwrap().is_none());
+    assert!(
+        mutex.clone().owner(&me()).deadlock_after(ms(1)).try_lock().await.none_if_busy().unwrap().is_none()
+    );
     assert_eq!(store.calls(), [""; 0]);
-    assert!(mutex.owner(&other).deadlock_after(ms(20)).lock_for(ms(2500)).await.unwrap().is_none());
+    assert!(
+        mutex.owner(&other).deadlock_after(ms(20)).lock_for(ms(2500)).await.none_if_busy().unwrap().is_none()
+    );
     assert_eq!(store.calls().len(), 3, "{:?}: one announcement and two reads", store.calls());
 }
 
@@ -223,7 +228,8 @@ async fn long_cycle(others: usize) -> (usize, Option<Error>) {
         let next = format!("l{}", (n + 1) % (others + 1));
         enqueue(&inner, &claim(&next, &format!("o{n}")));
     }
-    let outcome = locks.mutex("l1").owner(&me()).deadlock_after(ms(20)).lock_for(ms(2500)).await;
+    let outcome =
+        locks.mutex("l1").owner(&me()).deadlock_after(ms(20)).lock_for(ms(2500)).await.none_if_busy();
     (store.calls().len() - 1, outcome.err())
 }
 
@@ -307,7 +313,8 @@ async fn close_cycle_behind_a_writer(writer_leaves: bool) -> Result<bool> {
     locks.mutex("y").max_wait(ms(5)).lock().await.unwrap_err();
     enqueue(&inner, &writer);
     enqueue(&inner, &claim("y", "other").with_mode(permit));
-    let outcome = locks.mutex("x").owner(&me()).deadlock_after(ms(50)).lock_for(ms(2500)).await;
+    let outcome =
+        locks.mutex("x").owner(&me()).deadlock_after(ms(50)).lock_for(ms(2500)).await.none_if_busy();
     outcome.map(|guard| guard.is_some())
 }
 

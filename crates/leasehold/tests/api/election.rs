@@ -227,7 +227,7 @@ async fn is_leader_follows_the_terms_of_a_handle_and_its_clones() {
     let _lost = term.lost();
     term.unlock().await.unwrap();
     assert!(!election.is_leader());
-    let _term = election.try_campaign().await.unwrap().unwrap();
+    let _term = election.try_campaign().await.unwrap();
     assert!(election.is_leader());
     world.pause(&locks);
     world.advance(DEFAULT_TTL).await;

@@ -3,10 +3,10 @@
 use std::future::pending;
 
 use futures_util::FutureExt as _;
-use leasehold::Released;
 use leasehold::store::Name;
 use leasehold::stores::memory::{Fault, Verb};
 use leasehold::testing::World;
+use leasehold::{NoneIfBusy, Released};
 use tracing::Level;
 
 use crate::common::{capture_log, in_time, isolate, memory, secs, started};
@@ -146,7 +146,7 @@ async fn replicas_on_disk_warns_once_if_it_comes_before_replicas() {
         (too_early.clone(), Some("WARN replicas_on_disk has no effect")),
         (too_early, None),
     ] {
-        assert!(mutex.try_lock().await.unwrap().is_none());
+        assert!(mutex.try_lock().await.none_if_busy().unwrap().is_none());
         assert_lines(&log(), expected.as_slice());
     }
 }

@@ -2,9 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use leasehold::testing::World;
-use leasehold::{ErrorKind, Fairness, Retry, clock};
+use leasehold::{ErrorKind, Fairness, NoneIfBusy, Retry, clock};
 
 use crate::common::{ms, spawn_lock, until, until_true, view_of};
 use crate::gated::Gated;
@@ -15,8 +16,8 @@ async fn only_a_failed_wait_costs_a_read_for_its_explanation() {
     let reads = || store.inspects.load(Ordering::SeqCst);
     let mutex = locks.mutex("a");
     let guard = mutex.lock().await.unwrap();
-    assert!(mutex.try_lock().await.unwrap().is_none());
-    assert!(mutex.lock_for(ms(5)).await.unwrap().is_none());
+    assert!(mutex.try_lock().await.none_if_busy().unwrap().is_none());
+    assert!(mutex.lock_for(ms(5)).await.none_if_busy().unwrap().is_none());
     let error = mutex.clone().retry(Retry::never()).lock().await.unwrap_err().to_string();
     assert_eq!(reads(), 0, "{error}");
     let other = tokio::spawn({
@@ -99,7 +100,7 @@ async fn local_waiters_that_time_out_together_share_one_check_of_the_store() {
     let (store, locks) = Gated::open();
     let mutex = locks.mutex("a").fairness(Fairness::LocalFirst { max: 9 }).wait_for_store(true);
     let (_guard, start) = (mutex.lock().await.unwrap(), clock::now());
-    for outcome in join_all((0..500).map(|_| mutex.lock_for(ms(100)))).await {
+    for outcome in join_all((0..500).map(|_| mutex.lock_for(ms(100)).map(NoneIfBusy::none_if_busy))).await {
         assert!(outcome.unwrap().is_none());
     }
     until_true("the store is checked", || store.inspects.load(Ordering::SeqCst) > 0).await;

@@ -7,7 +7,7 @@ use leasehold::admin::Query;
 use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
-use leasehold::{ErrorKind, Locks, Loss, Released, Result, Status, clock};
+use leasehold::{ErrorKind, Locks, Loss, NoneIfBusy, Released, Result, Status, clock};
 use tokio::sync::Semaphore;
 
 use crate::common::{assert_renewed_for, holder_of, in_time, inject_panic, locks_over, memory, ms, view_of};
@@ -183,7 +183,12 @@ async fn release_is_retried_while_an_unanswered_renewal_may_be_in_effect() {
 async fn unresponsive_store_is_not_reported_as_busy() {
     let (store, locks) = locks_over(Hooked(Faulty::default()));
     store.silent.store(true, Ordering::SeqCst);
-    let error = locks.mutex("a").lock_for(ms(100)).await.expect_err("the store never reported a holder");
+    let error = locks
+        .mutex("a")
+        .lock_for(ms(100))
+        .await
+        .none_if_busy()
+        .expect_err("the store never reported a holder");
     assert_eq!(error.kind(), ErrorKind::Unknown);
 }
 
@@ -208,5 +213,8 @@ async fn release_is_retried_while_an_unanswered_extension_may_be_in_effect() {
     world.advance(ms(60_000)).await;
     world.unavailable(false);
     world.advance(ms(2_000)).await;
-    assert!(world.locks().mutex("a").try_lock().await.unwrap().is_some(), "free long before it expires");
+    assert!(
+        world.locks().mutex("a").try_lock().await.none_if_busy().unwrap().is_some(),
+        "free long before it expires"
+    );
 }

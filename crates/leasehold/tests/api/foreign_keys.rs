@@ -1,6 +1,6 @@
 //! An application's data under the name of a lock.
 
-use leasehold::{ErrorKind, connect};
+use leasehold::{ErrorKind, NoneIfBusy, connect};
 use leasehold_chaos::servers::RedisServer;
 use tracing::Level;
 
@@ -15,7 +15,7 @@ async fn errors_and_the_log_advise_a_prefix_and_leave_the_value_to_inspection() 
     server.cli(&["SET", "stored", "private-words"]);
     for name in ["cached", "stored"] {
         let locks = connect(&server.url()).await.unwrap();
-        assert!(locks.mutex(name).try_lock().await.unwrap().is_none());
+        assert!(locks.mutex(name).try_lock().await.none_if_busy().unwrap().is_none());
         let mut lines = std::mem::take(&mut *log.lock().unwrap());
         assert!(
             lines.iter().any(|(level, line)| *level == Level::WARN && line.contains("prefix")),

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::Stdio;
 
 use futures_util::FutureExt as _;
-use leasehold::clock;
 use leasehold::store::{Claim, Name, Store};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold::stores::sqlite::{Options, SqliteStore};
+use leasehold::{NoneIfBusy, clock};
 use pollster::block_on;
 
 use crate::common::{ms, this_test};
@@ -122,11 +122,11 @@ fn forked_child_sends_nothing_on_the_parents_connection() {
         if std::process::id() == parent {
             // The child goes first: the reply to a request from it would arrive here.
             wait_for_child(&output);
-            let guard = block_on(locks.mutex("parent").try_lock()).unwrap().unwrap();
+            let guard = block_on(locks.mutex("parent").try_lock()).unwrap();
             assert_eq!(block_on(guard.unlock()).unwrap(), leasehold::Released::Released);
             report(&output, "parent: locked and unlocked");
         } else {
-            let outcome = block_on(locks.mutex("child").try_lock());
+            let outcome = block_on(locks.mutex("child").try_lock()).none_if_busy();
             report(&output, &format!("child: {:?}", outcome.map_err(|error| error.kind())));
         }
         exit_together(&output);

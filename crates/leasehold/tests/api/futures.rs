@@ -2,7 +2,9 @@
 
 use std::future::pending;
 
+use futures_util::FutureExt;
 use futures_util::future::try_join_all;
+use leasehold::NoneIfBusy;
 use leasehold::once::{DAY, Schedule};
 use tokio::spawn;
 
@@ -19,8 +21,8 @@ async fn future_outlives_its_handle() -> anyhow::Result<()> {
         try_join_all(["a", "b"].map(|name| locks.mutex(name).run(async move |_| name))).await?,
         ["a", "b"]
     );
-    assert!(spawn(locks.mutex("a").lock_for(secs(60))).await??.is_some());
-    assert!(spawn(locks.semaphore("a", 2).try_acquire()).await??.is_some());
+    assert!(spawn(locks.mutex("a").lock_for(secs(60)).map(NoneIfBusy::none_if_busy)).await??.is_some());
+    assert!(spawn(locks.semaphore("a", 2).try_acquire().map(NoneIfBusy::none_if_busy)).await??.is_some());
     assert_eq!(spawn(locks.rw_lock("a").run_read(async |_| 1)).await??, 1);
     assert_eq!(spawn(locks.all(["a", "b"]).run(async |_| 2)).await??, 2);
     assert_eq!(spawn(locks.election("a").run_until(pending::<()>(), async |_| 3)).await??, Some(3));

@@ -9,7 +9,7 @@ use leasehold::admin::{Broken, LockView, Page, Query};
 use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
-use leasehold::{Error, ErrorKind, Locks, Result, blocking};
+use leasehold::{Error, ErrorKind, Locks, NoneIfBusy, Result, blocking};
 use tokio::sync::Notify;
 
 use crate::common::{assert_one_line, in_time, isolate, locks_over, memory, ms, secs, started, until_true};
@@ -76,7 +76,7 @@ fn shards() -> (Arc<Hooked<Shards>>, Locks) {
 }
 
 async fn cycle(locks: &Locks, name: &str) {
-    if let Ok(Some(guard)) = locks.mutex(name).try_lock().await {
+    if let Ok(Some(guard)) = locks.mutex(name).try_lock().await.none_if_busy() {
         guard.unlock().await.unwrap();
     }
 }
@@ -195,7 +195,7 @@ async fn outage_ends_only_with_a_later_request_to_its_server() {
     let (log, (store, locks)) = (log(), shards());
     let refused = Error::new(ErrorKind::Unavailable, "refused");
     fail_twice(&store, &locks, refused.clone()).await;
-    let earlier = started(locks.mutex("a:slow").ttl(secs(600)).try_lock());
+    let earlier = started(locks.mutex("a:slow").ttl(secs(600)).try_lock().map(NoneIfBusy::none_if_busy));
     fail_twice(&store, &locks, refused).await;
     cycle(&locks, "b").await;
     // A read-only server would answer this too.
@@ -238,7 +238,7 @@ async fn short_deadline_and_rejected_request_are_no_outage() {
     let (log, (store, locks)) = (log(), shards());
     fail_twice(&store, &locks, Error::new(ErrorKind::Rejected, "wrong type")).await;
     for _ in 0..3 {
-        assert!(locks.mutex("a:slow").lock_for(ms(1)).await.unwrap_err().is_cut_short());
+        assert!(locks.mutex("a:slow").lock_for(ms(1)).await.none_if_busy().unwrap_err().is_cut_short());
     }
     assert_eq!(log("available"), [""; 0]);
 }

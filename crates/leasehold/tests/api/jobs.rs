@@ -205,7 +205,7 @@ async fn stop_settles_only_its_own_tick_and_waits_out_a_run_that_goes_on() {
     let stopped = week.locks.clock().now();
     assert!(week.world.until(Box::pin(week.locks.stop_job("x", "hangs"))).await.unwrap().is_some());
     assert!(week.locks.clock().now().since(stopped) >= leasehold::admin::DEFAULT_TTL);
-    let guard = week.world.locks().mutex("x").try_lock().await.unwrap().unwrap();
+    let guard = week.world.locks().mutex("x").try_lock().await.unwrap();
     let waiter = Turn::check_since(&line, &guard, called).await.unwrap();
     assert!(matches!(waiter, Turn::Done(past) if past.run.was_stopped()));
     assert!(matches!(Turn::check_since(&line, &guard, stopped).await.unwrap(), Turn::Pending(_)));

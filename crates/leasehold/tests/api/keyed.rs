@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use leasehold::keyed::{KeyedLocks, KeyedMutex};
 use leasehold::store::{Acquired, Claim, Store};
 use leasehold::testing::World;
-use leasehold::{ErrorKind, FencingToken, Locks, Owner, Released, Result, clock, connect};
+use leasehold::{ErrorKind, FencingToken, Locks, NoneIfBusy, Owner, Released, Result, clock, connect};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 
@@ -202,7 +202,7 @@ fn dropping_the_last_handle_releases_all_keys() {
     {
         let keyed = KeyedLocks::new(&pollster::block_on(connect(&server.url())).unwrap());
         pollster::block_on(keyed.acquire("k")).unwrap();
-        assert!(locks.mutex("k").try_lock().unwrap().is_none());
+        assert!(locks.mutex("k").try_lock().none_if_busy().unwrap().is_none());
     }
     eventually("the key is released", || locks.show("k").unwrap().holder.is_none());
 }

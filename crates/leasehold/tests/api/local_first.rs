@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use futures_util::FutureExt;
 use leasehold::admin::Asked;
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
 use leasehold::{
-    ErrorKind, Fairness, FencingToken, Guard, Locks, Loss, Mutex, Released, Retry, Status, clock,
+    ErrorKind, Fairness, FencingToken, Guard, Locks, Loss, Mutex, NoneIfBusy, Released, Retry, Status, clock,
 };
 use leasehold_chaos::servers::RedisServer;
 
@@ -188,7 +189,7 @@ async fn no_local_hand_off_between_different_options() {
     assert_eq!((guard.claim_id(), calls(&store)), (id, before));
     // Without renewal, or with `max: 0`, every waiter queues at the store.
     for mutex in [local(&locks, 9).renew(false).ttl(ms(21_000)), local(&locks, 0)] {
-        drop(mutex.try_lock().await.unwrap());
+        drop(mutex.try_lock().await.none_if_busy().unwrap());
         let first = waiter(&mutex);
         let second = waiter(&mutex);
         until_queued(&locks, 2).await;
@@ -204,17 +205,17 @@ async fn try_lock_and_timed_out_waiters_get_no_local_hand_off() {
     let guard = mutex.lock().await.unwrap();
     let id = guard.claim_id();
     let waiting = waiter(&mutex);
-    assert!(mutex.lock_for(ms(20)).await.unwrap().is_none());
+    assert!(mutex.lock_for(ms(20)).await.none_if_busy().unwrap().is_none());
     let few = mutex.clone().retry(Retry::constant(ms(5)).at_most(3));
     assert_eq!(few.lock().await.unwrap_err().kind(), ErrorKind::Busy);
     assert_eq!(store.calls(Verb::Acquire), 1, "the waiters queued locally");
     guard.unlock().await.unwrap();
     // The lock is reserved for the waiter.
-    assert!(mutex.try_lock().await.unwrap().is_none());
+    assert!(mutex.try_lock().await.none_if_busy().unwrap().is_none());
     let guard = waiting.await.unwrap();
     assert_eq!(guard.claim_id(), id);
     guard.unlock().await.unwrap();
-    let tried = mutex.try_lock().await.unwrap().unwrap();
+    let tried = mutex.try_lock().await.unwrap();
     let id = tried.claim_id();
     let waiting = waiter(&mutex);
     tried.unlock().await.unwrap();
@@ -437,7 +438,7 @@ async fn unpolled_waiter_blocks_other_processes_for_one_lease() {
     let unpolled = waiter(&mutex);
     let there = world.locks().mutex("a");
     guard.unlock().await.unwrap();
-    let other = world.until(there.lock_for(ms(400))).await.unwrap().expect("the lease expires");
+    let other = world.until(there.lock_for(ms(400))).await.expect("the lease expires");
     other.unlock().await.unwrap();
     // The unpolled waiter gets a new grant, not the expired one.
     let guard = world.until(unpolled).await.unwrap();
@@ -510,12 +511,12 @@ async fn local_waiter_that_times_out_gets_busy() {
     let mutex = local(&locks, 1);
     let guard = mutex.lock().await.unwrap();
     let one = waiter(&mutex);
-    let two = started(mutex.lock_for(ms(200)));
+    let two = started(mutex.lock_for(ms(200)).map(NoneIfBusy::none_if_busy));
     guard.unlock().await.unwrap();
     store.silent.store(true, Ordering::SeqCst);
     one.await.unwrap().unlock().await.unwrap();
     assert!(two.await.unwrap().is_none(), "the store did not reply, but the lock was busy before");
-    let unanswered = mutex.lock_for(ms(50)).await.unwrap_err();
+    let unanswered = mutex.lock_for(ms(50)).await.none_if_busy().unwrap_err();
     assert_eq!(unanswered.kind(), ErrorKind::Unknown);
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use leasehold::store::Store;
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
-use leasehold::{ErrorKind, FencingToken, Locks, Loss, Released, Retry, Status, clock};
+use leasehold::{ErrorKind, FencingToken, Locks, Loss, NoneIfBusy, Released, Retry, Status, clock};
 
 use crate::common::{holder_of, locks_over, memory, ms, secs, spawn_lock, started, until, until_true};
 use crate::gated::Gated;
@@ -27,8 +27,8 @@ async fn lock_try_lock_lock_for_unlock() {
     let guard = mutex.lock().await.unwrap();
     assert_eq!(guard.status(), Status::Held);
     assert!(guard.valid_until() > start.plus(secs(29)) && guard.remaining() < secs(30));
-    assert!(mutex.try_lock().await.unwrap().is_none());
-    assert!(mutex.lock_for(ms(30)).await.unwrap().is_none());
+    assert!(mutex.try_lock().await.none_if_busy().unwrap().is_none());
+    assert!(mutex.lock_for(ms(30)).await.none_if_busy().unwrap().is_none());
     assert_eq!(locks.show("a").await.unwrap().waiters, 0, "a waiter leaves the queue before returning");
     let busy = mutex.clone().retry(Retry::constant(ms(1)).at_most(3)).lock().await.unwrap_err();
     assert_eq!(busy.kind(), ErrorKind::Busy);
@@ -36,7 +36,7 @@ async fn lock_try_lock_lock_for_unlock() {
     let first = guard.fencing_token();
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
     // The waiters that gave up have left the queue, so none of them gets the lock.
-    let guard = mutex.try_lock().await.unwrap().unwrap();
+    let guard = mutex.try_lock().await.unwrap();
     assert!(guard.fencing_token() > first);
     let view = locks.show("a").await.unwrap();
     let record = view.holder.unwrap().record.unwrap();
@@ -54,7 +54,7 @@ async fn invalid_input_is_rejected_before_any_io() {
         assert_eq!(locks.show(&name).await.unwrap_err().kind(), ErrorKind::Invalid);
     }
     for ttl in [Duration::ZERO, ms(1), Duration::MAX] {
-        let error = locks.mutex("a").ttl(ttl).try_lock().await.unwrap_err();
+        let error = locks.mutex("a").ttl(ttl).try_lock().await.none_if_busy().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid);
     }
     let error = locks.mutex("a").metadata("k", "v".repeat(5000)).lock().await.unwrap_err();
@@ -235,8 +235,8 @@ async fn dropping_any_future_at_any_await_leaves_nothing() {
     let mutex = locks.mutex("a").retry(Retry::constant(ms(1)));
     let call = async |method| match method {
         "lock" => drop(mutex.lock().await.unwrap()),
-        "try_lock" => drop(mutex.try_lock().await.unwrap()),
-        "lock_for" => drop(mutex.lock_for(ms(60_000)).await.unwrap()),
+        "try_lock" => drop(mutex.try_lock().await.none_if_busy().unwrap()),
+        "lock_for" => drop(mutex.lock_for(ms(60_000)).await.none_if_busy().unwrap()),
         "run" => mutex.run(async |_| tokio::task::yield_now().await).await.unwrap(),
         "unlock" => _ = mutex.lock().await.unwrap().unlock().await.unwrap(),
         "extend" => _ = mutex.lock().await.unwrap().extend(ms(90_000)).await.unwrap(),
@@ -274,7 +274,7 @@ async fn cancelled_hand_over_releases_the_lock() {
 async fn lost_reply_is_resolved_by_resending_the_claim() {
     let (store, locks) = memory();
     store.inject(Verb::Acquire, [Fault::LoseReply]);
-    let guard = locks.mutex("a").try_lock().await.unwrap().expect("granted despite the lost reply");
+    let guard = locks.mutex("a").try_lock().await.expect("granted despite the lost reply");
     assert_eq!(store.calls(Verb::Acquire), 2);
     assert_eq!(holder_of(&*store, "a").await, Some(guard.claim_id()));
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
@@ -284,7 +284,7 @@ async fn lost_reply_is_resolved_by_resending_the_claim() {
 async fn unanswered_acquire_is_released_in_the_background() {
     let (store, locks) = memory();
     store.inject(Verb::Acquire, [Fault::LoseReply, Fault::LoseRequest, Fault::LoseRequest]);
-    let error = locks.mutex("a").try_lock().await.unwrap_err();
+    let error = locks.mutex("a").try_lock().await.none_if_busy().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unknown);
     until_free(&store, "a").await;
 }
@@ -293,14 +293,14 @@ async fn unanswered_acquire_is_released_in_the_background() {
 async fn late_acquire_of_an_abandoned_claim_has_no_effect() {
     let (store, locks) = memory();
     store.inject(Verb::Acquire, [Fault::Late, Fault::LoseRequest, Fault::LoseRequest]);
-    assert!(locks.mutex("a").try_lock().await.is_err());
+    assert!(locks.mutex("a").try_lock().await.none_if_busy().is_err());
     locks.clone().close().await;
     store.deliver_late();
     assert_eq!(holder_of(&*store, "a").await, None);
 
     // The same holds if the claim was granted on the second attempt and then released.
     store.inject(Verb::Acquire, [Fault::Late]);
-    let guard = locks.mutex("a").try_lock().await.unwrap().unwrap();
+    let guard = locks.mutex("a").try_lock().await.unwrap();
     guard.unlock().await.unwrap();
     store.deliver_late();
     assert_eq!(holder_of(&*store, "a").await, None);
@@ -481,7 +481,7 @@ async fn zero_retry_delay_neither_panics_nor_spins() {
     let (store, locks) = memory();
     let guard = locks.mutex("a").lock().await.unwrap();
     let zero = locks.mutex("a").retry(Retry::constant(Duration::ZERO));
-    assert!(zero.lock_for(ms(1_000)).await.unwrap().is_none());
+    assert!(zero.lock_for(ms(1_000)).await.none_if_busy().unwrap().is_none());
     let attempts = store.calls(Verb::Acquire);
     assert!((3..=1_002).contains(&attempts), "{attempts} tries in a second");
     let _ = guard.unlock().await.unwrap();
@@ -496,7 +496,7 @@ async fn on_wait_is_called_once_while_nothing_changes() {
     let mutex = locks.mutex("a").on_wait(move |_| {
         count.fetch_add(1, Ordering::SeqCst);
     });
-    assert!(mutex.lock_for(ms(500)).await.unwrap().is_none());
+    assert!(mutex.lock_for(ms(500)).await.none_if_busy().unwrap().is_none());
     assert_eq!(calls.load(Ordering::SeqCst), 1, "polls and retries are not reported");
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leasehold::observe::{self, METRICS, Metric};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
-use leasehold::{ErrorKind, Fairness, Locks, Loss, Owner, Retry};
+use leasehold::{ErrorKind, Fairness, Locks, Loss, NoneIfBusy, Owner, Retry};
 use leasehold_chaos::servers::RedisServer;
 use metrics::{
     Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder,
@@ -174,9 +174,9 @@ async fn each_acquisition_outcome_is_counted_once_and_timed() {
     let (registry, store, locks) = setup();
     let mutex = locks.mutex("outcomes");
     let guard = mutex.lock().await.unwrap();
-    assert!(mutex.try_lock().await.unwrap().is_none());
+    assert!(mutex.try_lock().await.none_if_busy().unwrap().is_none());
     mutex.clone().retry(Retry::never()).lock().await.unwrap_err();
-    assert!(mutex.lock_for(ms(20)).await.unwrap().is_none());
+    assert!(mutex.lock_for(ms(20)).await.none_if_busy().unwrap().is_none());
     mutex.clone().max_wait(ms(20)).lock().await.unwrap_err();
     let waiter = Box::pin(mutex.lock());
     let until = leasehold::clock::now().plus(ms(20));
@@ -184,7 +184,7 @@ async fn each_acquisition_outcome_is_counted_once_and_timed() {
     let rejected = mutex.clone().max_queue(0).lock().await.unwrap_err();
     assert_eq!(rejected.kind(), ErrorKind::QueueFull);
     store.inject(Verb::Acquire, [Fault::Refuse]);
-    assert_eq!(mutex.try_lock().await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(mutex.try_lock().await.none_if_busy().unwrap_err().kind(), ErrorKind::Unavailable);
     mutex.clone().ttl(Duration::ZERO).lock().await.unwrap_err();
     drop(guard);
     let expected = [

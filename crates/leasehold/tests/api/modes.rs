@@ -2,7 +2,7 @@
 
 use leasehold::admin::DEFAULT_TTL;
 use leasehold::testing::{Fault, Verb, World};
-use leasehold::{ErrorKind, Fairness, Guard, LockOptions, Mode, Owner, Status, blocking};
+use leasehold::{ErrorKind, Fairness, Guard, LockOptions, Mode, NoneIfBusy, Owner, Status, blocking};
 
 use crate::common::{ms, secs, spawn_lock};
 
@@ -19,7 +19,7 @@ async fn paused_holder_loses_only_its_permits_and_only_after_its_lease() {
     world.resume(&here);
     assert_eq!((paused.status(), stays.status()), (Status::Lost, Status::Held));
     assert!(!next.ttl().await.unwrap().is_zero(), "a holder other than the first finds its lease");
-    assert!(world.until(there.acquire_for(secs(60))).await.unwrap().is_none());
+    assert!(world.until(there.acquire_for(secs(60))).await.none_if_busy().unwrap().is_none());
     let error = world.until(there.max_wait(secs(1)).acquire()).await.unwrap_err().to_string();
     assert!(error.contains("1 of 3 permits") && error.contains("2 holders in all"), "{error}");
 }
@@ -29,12 +29,11 @@ async fn lost_replies_take_and_free_a_permit_once() {
     let world = World::new();
     let resizing = world.locks().semaphore("resize", 2);
     world.store().inject(Verb::Acquire, [Fault::LoseReply]);
-    let (first, _second) =
-        (resizing.acquire().await.unwrap(), resizing.try_acquire().await.unwrap().unwrap());
+    let (first, _second) = (resizing.acquire().await.unwrap(), resizing.try_acquire().await.unwrap());
     world.store().inject(Verb::Release, [Fault::LoseReply]);
     assert_eq!(first.unlock().await.unwrap_err().kind(), ErrorKind::Unknown);
-    let _third = resizing.try_acquire().await.unwrap().unwrap();
-    assert!(resizing.try_acquire().await.unwrap().is_none());
+    let _third = resizing.try_acquire().await.unwrap();
+    assert!(resizing.try_acquire().await.none_if_busy().unwrap().is_none());
 }
 
 #[tokio::test]
@@ -54,7 +53,7 @@ async fn local_first_does_not_make_readers_take_turns() {
     let prices =
         world.locks().rw_lock("prices").options(LockOptions::new().fairness(Fairness::LocalFirst { max: 8 }));
     let _first = prices.read().await.unwrap();
-    assert!(world.until(prices.read_for(secs(1))).await.unwrap().is_some());
+    assert!(world.until(prices.read_for(secs(1))).await.none_if_busy().unwrap().is_some());
 }
 
 #[tokio::test]
@@ -73,8 +72,8 @@ async fn caller_that_waits_for_itself_gets_an_error_after_a_second() {
         // The writer has left the queue.
         drop((prices.read().await.unwrap(), reader));
         let _writer = prices.write().await.unwrap();
-        assert_eq!(prices.read_for(secs(60)).await.unwrap_err().kind(), ErrorKind::Deadlock);
-        assert!(prices.read_for(secs(1)).await.unwrap().is_none());
+        assert_eq!(prices.read_for(secs(60)).await.none_if_busy().unwrap_err().kind(), ErrorKind::Deadlock);
+        assert!(prices.read_for(secs(1)).await.none_if_busy().unwrap().is_none());
     };
     world.until(Box::pin(check)).await;
 }
@@ -86,7 +85,7 @@ async fn guard_that_moved_to_another_task_needs_the_remedy_that_the_error_names(
     let requests = async |locks: leasehold::Locks| {
         let (writer, (done, job)) = (locks.rw_lock("prices").write().await?, tokio::sync::oneshot::channel());
         tokio::spawn(async move { drop((job.await, writer)) });
-        let first = locks.rw_lock("prices").read_for(secs(5)).await;
+        let first = locks.rw_lock("prices").read_for(secs(5)).await.none_if_busy();
         done.send(()).unwrap();
         assert!(first?.is_none());
         locks.rw_lock("prices").read().await.map(drop)
@@ -99,7 +98,7 @@ async fn guard_that_moved_to_another_task_needs_the_remedy_that_the_error_names(
     let locks = blocking::connect("memory:").unwrap().detect_self_waits(false);
     let prices = locks.rw_lock("prices").deadlock_after(ms(1));
     let _writer = prices.write().unwrap();
-    assert!(prices.read_for(ms(50)).unwrap().is_none());
+    assert!(prices.read_for(ms(50)).none_if_busy().unwrap().is_none());
 }
 
 #[tokio::test]
@@ -108,7 +107,7 @@ async fn other_tasks_and_owners_wait_for_a_reader() {
     let prices = world.locks().rw_lock("prices");
     let reader = prices.read().await.unwrap();
     let independent = prices.clone().owner(&Owner::new("import"));
-    assert!(world.until(independent.write_for(secs(10))).await.unwrap().is_none());
+    assert!(world.until(independent.write_for(secs(10))).await.none_if_busy().unwrap().is_none());
     let writer = tokio::spawn(async move { prices.run_write(async |_| ()).await });
     world.advance(secs(10)).await;
     assert!(!writer.is_finished());
@@ -128,7 +127,7 @@ async fn wait_for_permits_is_a_deadlock_only_if_no_other_holder_can_end_it() {
         let _log = locks.mutex("log").owner(&waiter).lock().await.unwrap();
         let _blocked = spawn_lock(locks.mutex("log").owner(&holder));
         world.advance(secs(1)).await;
-        match world.until(resizing.owner(&waiter).acquire_many_for(count, secs(20))).await {
+        match world.until(resizing.owner(&waiter).acquire_many_for(count, secs(20))).await.none_if_busy() {
             Ok(None) => assert_eq!(count, 1),
             other => assert_eq!((count, other.unwrap_err().kind()), (2, ErrorKind::Deadlock)),
         }
@@ -145,7 +144,10 @@ async fn owner_that_claims_again_behind_a_writer_is_a_deadlock() {
         let _holders = (audit.lock().await.unwrap(), report.lock().await.unwrap());
         let _writer = spawn_lock(locks.mutex("prices"));
         world.advance(secs(1)).await;
-        assert_eq!(world.until(report.lock_for(secs(20))).await.unwrap_err().kind(), ErrorKind::Deadlock);
+        assert_eq!(
+            world.until(report.lock_for(secs(20))).await.none_if_busy().unwrap_err().kind(),
+            ErrorKind::Deadlock
+        );
     }
 }
 
@@ -153,14 +155,24 @@ async fn owner_that_claims_again_behind_a_writer_is_a_deadlock() {
 fn blocking_versions_count_permits_and_tell_threads_apart() {
     let locks = blocking::connect("memory:").unwrap();
     let resizing = locks.semaphore("resize", 3);
-    let inside =
-        |_: &_| (resizing.try_acquire_many(2).unwrap().is_some(), resizing.try_acquire().unwrap().is_some());
+    let inside = |_: &_| {
+        (
+            resizing.try_acquire_many(2).none_if_busy().unwrap().is_some(),
+            resizing.try_acquire().none_if_busy().unwrap().is_some(),
+        )
+    };
     assert_eq!(resizing.run_many(2, inside).unwrap(), (false, true));
 
     let prices = locks.rw_lock("prices").deadlock_after(ms(10));
     let _reader = prices.read().unwrap();
-    assert_eq!(prices.write_for(secs(30)).unwrap_err().kind(), ErrorKind::Deadlock);
-    assert!(std::thread::spawn(move || prices.write_for(ms(200))).join().unwrap().unwrap().is_none());
+    assert_eq!(prices.write_for(secs(30)).none_if_busy().unwrap_err().kind(), ErrorKind::Deadlock);
+    assert!(
+        std::thread::spawn(move || prices.write_for(ms(200)).none_if_busy())
+            .join()
+            .unwrap()
+            .unwrap()
+            .is_none()
+    );
 }
 
 #[tokio::test]
@@ -179,7 +191,12 @@ async fn work_under_a_read_lock_or_a_permit_is_cancelled_by_a_loss() {
 #[test]
 fn blocking_work_runs_under_the_side_that_it_asks_for() {
     let prices = blocking::connect("memory:").unwrap().rw_lock("prices");
-    let free_sides = |_: &_| (prices.try_read().unwrap().is_some(), prices.try_write().unwrap().is_some());
+    let free_sides = |_: &_| {
+        (
+            prices.try_read().none_if_busy().unwrap().is_some(),
+            prices.try_write().none_if_busy().unwrap().is_some(),
+        )
+    };
     assert_eq!(prices.run_read(free_sides).unwrap(), (true, false));
     assert_eq!(prices.run_write(free_sides).unwrap(), (false, false));
 }
@@ -188,10 +205,10 @@ fn blocking_work_runs_under_the_side_that_it_asks_for() {
 async fn timed_campaign_ends_without_a_term_while_another_leads() {
     let world = World::new();
     let (first, second) = (world.locks().election("leader"), world.locks().election("leader"));
-    let term = first.campaign_for(secs(5)).await.unwrap().unwrap();
+    let term = first.campaign_for(secs(5)).await.unwrap();
     let start = world.now();
-    assert!(world.until(second.campaign_for(secs(5))).await.unwrap().is_none());
+    assert!(world.until(second.campaign_for(secs(5))).await.none_if_busy().unwrap().is_none());
     assert_eq!(world.now().since(start).as_secs(), 5);
     term.unlock().await.unwrap();
-    assert!(second.campaign_for(secs(5)).await.unwrap().is_some());
+    assert!(second.campaign_for(secs(5)).await.none_if_busy().unwrap().is_some());
 }

@@ -7,7 +7,7 @@ use futures_util::future::join;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use leasehold::once::{DAY, Schedule};
 use leasehold::testing::World;
-use leasehold::{Fairness, Mode, Retry, blocking};
+use leasehold::{Fairness, Mode, NoneIfBusy, Retry, blocking};
 
 use crate::common::{inject_panic, isolate, memory, ms, secs, started, warnings};
 
@@ -73,7 +73,7 @@ async fn wait_that_will_end_does_not_warn() {
     }
     let permit = locks.semaphore("a", 2);
     quiet!(permit.run(async |_| join(permit.run(slow), permit.run(slow)).await));
-    quiet!(a.run(async |_| a.lock_for(secs(5)).await));
+    quiet!(a.run(async |_| a.lock_for(secs(5)).await.none_if_busy()));
     quiet!(a.run(async |_| a.clone().retry(Retry::constant(secs(1)).at_most(5)).lock().await));
     quiet!(a.run(async |_| clock.timeout_at(clock.now().plus(ms(100)), a.lock()).await));
     quiet!(async {

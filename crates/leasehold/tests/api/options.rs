@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leasehold::{ErrorKind, Fairness, LockOptions, blocking, connect};
+use leasehold::{ErrorKind, Fairness, LockOptions, NoneIfBusy, blocking, connect};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -79,5 +79,5 @@ async fn default_options_do_not_shorten_the_lease_of_a_key() {
     let keys = leasehold::keyed::KeyedLocks::new(&locks);
     keys.acquire("a").await.unwrap();
     world.advance(10 * short).await;
-    assert!(locks.mutex("a").try_lock().await.unwrap().is_none());
+    assert!(locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_none());
 }

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use leasehold::keyed::KeyedLocks;
 use leasehold::store::Fencing;
 use leasehold::testing::{Fault, Verb, World};
-use leasehold::{Connector, ErrorKind, Fairness, Retry, Status, blocking, clock};
+use leasehold::{Connector, ErrorKind, Fairness, NoneIfBusy, Retry, Status, blocking, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
@@ -38,7 +39,8 @@ async fn wait_for_store_outlasts_an_outage() {
     assert!(world.now().since(start) < secs(103), "granted soon after recovery");
     guard.unlock().await.unwrap();
     let bill = locks.mutex("bill").wait_for_store(true);
-    let guard = during_outage(&world, 8, async move { bill.lock_for(secs(10)).await }).await.unwrap();
+    let guard =
+        during_outage(&world, 8, async move { bill.lock_for(secs(10)).await.none_if_busy() }).await.unwrap();
     guard.expect("free").unlock().await.unwrap();
     let bill = locks.mutex("bill").wait_for_store(true).retry(Retry::constant(secs(1)).at_most(9));
     during_outage(&world, 8, async move { bill.lock().await }).await.unwrap().unlock().await.unwrap();
@@ -54,7 +56,9 @@ async fn wait_for_store_outlasts_an_outage() {
 async fn set_waits_for_the_store() {
     let world = World::new();
     let set = world.locks().all(["a", "b", "c"]).wait_for_store(true);
-    let guards = during_outage(&world, 100, async move { set.lock_for(secs(110)).await }).await.unwrap();
+    let guards = during_outage(&world, 100, async move { set.lock_for(secs(110)).await.none_if_busy() })
+        .await
+        .unwrap();
     assert_eq!(guards.unwrap().status(), Status::Held);
 }
 
@@ -71,13 +75,19 @@ async fn timeout_during_an_outage_reports_the_store_as_unavailable() {
     let keys = KeyedLocks::new(&locks).wait_for_store(true);
     let start = world.now();
     let errors = [
-        world.until(mutex.lock_for(secs(10))).await.unwrap_err(),
+        world.until(mutex.lock_for(secs(10))).await.none_if_busy().unwrap_err(),
         world.until(mutex.clone().max_wait(secs(10)).lock()).await.unwrap_err(),
         world.until(mutex.retry(Retry::constant(secs(1)).at_most(10)).lock()).await.unwrap_err(),
-        world.until(set.lock_for(secs(10))).await.unwrap_err(),
+        world.until(set.lock_for(secs(10))).await.none_if_busy().unwrap_err(),
         world.until(set.max_wait(secs(10)).lock()).await.unwrap_err(),
         world
-            .until(async { tokio::join!(one.lock_for(secs(20)), two.lock_for(secs(10))).1 })
+            .until(async {
+                tokio::join!(
+                    one.lock_for(secs(20)).map(NoneIfBusy::none_if_busy),
+                    two.lock_for(secs(10)).map(NoneIfBusy::none_if_busy)
+                )
+                .1
+            })
             .await
             .unwrap_err(),
         world.until(keys.acquire(format_args!("key"))).await.unwrap_err(),
@@ -98,8 +108,11 @@ async fn without_wait_for_store_an_outage_fails_immediately() {
     world.unavailable(true);
     let bill = locks.mutex("bill");
     for bill in [bill.clone(), bill.wait_for_store(true).max_wait(Duration::ZERO)] {
-        assert_eq!(bill.try_lock().await.unwrap_err().kind(), ErrorKind::Unavailable);
-        assert_eq!(bill.lock_for(Duration::ZERO).await.unwrap_err().kind(), ErrorKind::Unavailable);
+        assert_eq!(bill.try_lock().await.none_if_busy().unwrap_err().kind(), ErrorKind::Unavailable);
+        assert_eq!(
+            bill.lock_for(Duration::ZERO).await.none_if_busy().unwrap_err().kind(),
+            ErrorKind::Unavailable
+        );
         assert_eq!(bill.lock().await.unwrap_err().kind(), ErrorKind::Unavailable);
     }
     assert_eq!(locks.all(["a", "b"]).lock().await.unwrap_err().kind(), ErrorKind::Unavailable);
@@ -152,14 +165,14 @@ fn wait_for_store_outlasts_a_server_restart() {
     assert!(blocking.mutex("a").lock().unwrap_err().is_transient(), "fails without the option");
     let one = thread::spawn({
         let mutex = blocking.mutex("a").wait_for_store(true);
-        move || mutex.lock_for(secs(20)).unwrap().expect("free").fencing_token()
+        move || mutex.lock_for(secs(20)).expect("free").fencing_token()
     });
     let several = thread::spawn({
         let set = blocking.all(["b", "c"]).wait_for_store(true).max_wait(secs(20));
         move || set.lock().unwrap().fencing_tokens().len()
     });
     let start = clock::now();
-    let late = blocking.mutex("d").wait_for_store(true).lock_for(secs(1)).unwrap_err();
+    let late = blocking.mutex("d").wait_for_store(true).lock_for(secs(1)).none_if_busy().unwrap_err();
     assert!(late.is_transient() && late.to_string().contains("could not be reached"), "{late}");
     assert!(clock::now().since(start) >= secs(1));
     assert!(!one.is_finished() && !several.is_finished());
@@ -180,12 +193,12 @@ fn lazy_locks_can_be_created_before_the_server_starts() {
     let strict = Connector::new(server.url()).require(Fencing::Strict).connect_lazy().unwrap();
     let waiting = thread::spawn({
         let mutex = locks.mutex("a").wait_for_store(true);
-        move || block_on(mutex.lock_for(secs(20))).unwrap().expect("free")
+        move || block_on(mutex.lock_for(secs(20))).expect("free")
     });
     server.restart();
     let guard = waiting.join().unwrap();
     assert!(locks.guarantees().fifo, "the server's guarantees are known now");
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
     // Revalidation is forwarded: a forgotten lock is reclaimed long before its next renewal.
     let long = block_on(locks.mutex("long").ttl(secs(3_600)).lock()).unwrap();
     server.restart();

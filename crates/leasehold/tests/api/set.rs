@@ -10,7 +10,8 @@ use leasehold::store::{Acquired, Claim, Held, Store};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
 use leasehold::{
-    Error, ErrorKind, Fairness, Guard, Locks, Loss, Owner, Released, Retry, Status, clock, connect,
+    Error, ErrorKind, Fairness, Guard, Locks, Loss, NoneIfBusy, Owner, Released, Retry, Status, clock,
+    connect,
 };
 use leasehold_chaos::servers::RedisServer;
 
@@ -46,21 +47,21 @@ async fn set_keeps_the_requested_order_drops_duplicates_and_releases_together() 
     assert!(earliest > start.plus(secs(29)) && guards.remaining() < secs(30));
     let record = locks.show("b").await.unwrap().holder.unwrap().record.unwrap();
     assert_eq!(record.label.as_deref(), Some("why"));
-    assert!(set.try_lock().await.unwrap().is_none());
+    assert!(set.try_lock().await.none_if_busy().unwrap().is_none());
     assert!(guards.extend(ms(90_000)).await.unwrap() > ms(80_000));
     let replies = guards.unlock().await;
     let names: Vec<_> = replies.iter().map(|(name, _)| name.to_string()).collect();
     assert_eq!(names, ["c", "a", "b"]);
     assert!(replies.iter().all(|(_, reply)| matches!(reply, Ok(Released::Released))), "{replies:?}");
     assert_eq!(held(&*store).await, "");
-    drop(set.try_lock().await.unwrap().unwrap());
+    drop(set.try_lock().await.unwrap());
     until("the dropped set is released", || async { held(&*store).await.is_empty() }).await;
 }
 
 #[tokio::test]
 async fn invalid_sets_and_stripes_are_rejected_before_any_io() {
     let (store, locks) = memory();
-    assert_eq!(locks.all(["a", ""]).try_lock().await.unwrap_err().kind(), ErrorKind::Invalid);
+    assert_eq!(locks.all(["a", ""]).try_lock().await.none_if_busy().unwrap_err().kind(), ErrorKind::Invalid);
     assert_eq!(locks.all(["a", "b"]).ttl(ms(1)).lock().await.unwrap_err().kind(), ErrorKind::Invalid);
     for stripes in [0, MAX_STRIPES + 1, u32::MAX] {
         let error = locks.striped("a", stripes).stripe_for("key").lock().await.unwrap_err();
@@ -76,9 +77,9 @@ async fn busy_set_leaves_nothing_behind() {
     let (store, locks) = memory();
     let _busy = locks.mutex("m").lock().await.unwrap();
     let set = locks.all(["z", "a", "m"]);
-    assert!(set.try_lock().await.unwrap().is_none());
+    assert!(set.try_lock().await.none_if_busy().unwrap().is_none());
     assert_eq!(held(&*store).await, "m", "released before try_lock returns");
-    assert!(set.lock_for(ms(50)).await.unwrap().is_none());
+    assert!(set.lock_for(ms(50)).await.none_if_busy().unwrap().is_none());
     assert_eq!((held(&*store).await.as_str(), waiters(&*store, "m").await), ("m", 0));
     for set in [set.clone().retry(Retry::never()), set.clone().max_wait(ms(50))] {
         let error = set.lock().await.unwrap_err();
@@ -96,7 +97,10 @@ async fn waiting_set_holds_only_smaller_names() {
     let mut busy = busy.into_iter();
     for (next, kept) in [("c", "a b c e"), ("e", "a b c d e")] {
         until(next, || async { waiters(&*store, next).await == 1 && held(&*store).await == kept }).await;
-        assert!(locks.mutex("f").try_lock().await.unwrap().is_some(), "larger names stay free");
+        assert!(
+            locks.mutex("f").try_lock().await.none_if_busy().unwrap().is_some(),
+            "larger names stay free"
+        );
         until("f is free", || async { !held(&*store).await.contains('f') }).await;
         assert_eq!(busy.next().unwrap().unlock().await.unwrap(), Released::Released);
     }
@@ -315,7 +319,7 @@ async fn sets_and_local_hand_offs_exclude_each_other() {
     assert_eq!(second.unlock().await.unwrap(), Released::Released);
     let guards = set.await.unwrap();
     assert!(guards.fencing_tokens()[0] > token);
-    assert!(local.try_lock().await.unwrap().is_none());
+    assert!(local.try_lock().await.none_if_busy().unwrap().is_none());
 }
 
 #[tokio::test]
@@ -370,8 +374,8 @@ async fn keys_of_one_stripe_exclude_each_other_and_share_a_guard() {
     assert_eq!(held(&*store).await, format!("coupon:{}", coupons.stripe_of("a")));
     let record = locks.show("coupon:12").await.unwrap().holder.unwrap().record.unwrap();
     assert_eq!(record.label.as_deref(), Some("redeem"));
-    assert!(coupons.stripe_for(same).try_lock().await.unwrap().is_none());
-    assert!(coupons.stripe_for(other).try_lock().await.unwrap().is_some());
+    assert!(coupons.stripe_for(same).try_lock().await.none_if_busy().unwrap().is_none());
+    assert!(coupons.stripe_for(other).try_lock().await.none_if_busy().unwrap().is_some());
     drop(guard);
     let guards = coupons.all_for(["a", same, other]).lock().await.unwrap();
     assert_eq!(guards.guards().len(), 2);
@@ -382,7 +386,10 @@ fn blocking_api_has_sets_and_stripes() {
     let locks = leasehold::blocking::connect("memory:").unwrap();
     let set = locks.all(["b", "a", "b"]).ttl(ms(10_000)).label("why");
     let guards = set.lock().unwrap();
-    assert!(set.try_lock().unwrap().is_none() && set.lock_for(ms(10)).unwrap().is_none());
+    assert!(
+        set.try_lock().none_if_busy().unwrap().is_none()
+            && set.lock_for(ms(10)).none_if_busy().unwrap().is_none()
+    );
     assert_eq!((guards.fencing_tokens().len(), guards.status()), (2, Status::Held));
     assert!(guards.remaining() < ms(10_000));
     assert!(guards.unlock().iter().all(|(_, reply)| matches!(reply, Ok(Released::Released))));
@@ -470,7 +477,10 @@ async fn waiting_set_that_times_out_during_an_outage_reports_it() {
     let (store, locks) = memory();
     let first = locks.mutex("a").lock().await.unwrap();
     let set = locks.all(["a", "b"]);
-    let acquiring = tokio::spawn(async move { set.lock_for(ms(4_000)).await.map(|guards| guards.is_some()) });
+    let acquiring =
+        tokio::spawn(
+            async move { set.lock_for(ms(4_000)).await.none_if_busy().map(|guards| guards.is_some()) },
+        );
     until("the set is queued", || async { waiters(&*store, "a").await == 1 }).await;
     store.inject(Verb::Acquire, std::iter::repeat_n(Fault::Refuse, 100_000));
     first.unlock().await.unwrap();
@@ -484,7 +494,7 @@ async fn zero_max_wait_makes_one_attempt() {
     let mutex = locks.mutex("a").max_wait(Duration::ZERO);
     let guard = mutex.lock().await.unwrap();
     assert_eq!(mutex.lock().await.unwrap_err().kind(), ErrorKind::Busy);
-    assert!(mutex.lock_for(ms(10_000)).await.unwrap().is_none());
+    assert!(mutex.lock_for(ms(10_000)).await.none_if_busy().unwrap().is_none());
     guard.unlock().await.unwrap();
     let set = locks.all(["a", "b"]).max_wait(Duration::ZERO);
     let guards = set.lock().await.unwrap();

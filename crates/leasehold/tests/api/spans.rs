@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use leasehold::observe::{ACQUIRE_SPAN, HOLD_SPAN, TARGET};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
-use leasehold::{Fairness, Locks, Mutex as Lock};
+use leasehold::{Fairness, Locks, Mutex as Lock, NoneIfBusy};
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -271,7 +271,8 @@ async fn long_waits_and_timeouts_log_the_reason() {
     let (log, world) = (install_log(), World::new());
     let locks = world.locks();
     let guard = locks.mutex("slow").label("stuck").lock().await.unwrap();
-    let waiting = world.until(locks.mutex("slow").tell_after(ms(20)).lock_for(ms(400))).await.unwrap();
+    let waiting =
+        world.until(locks.mutex("slow").tell_after(ms(20)).lock_for(ms(400))).await.none_if_busy().unwrap();
     assert!(waiting.is_none());
     let still = log.events("still waiting", "slow");
     // After 20, 40, 80, 160 and 320 ms.
@@ -288,9 +289,9 @@ async fn long_waits_and_timeouts_log_the_reason() {
         assert!(why.ends_with("first in the queue"), "{why}");
     }
     // `try_lock` logs neither event, and a short wait logs no progress.
-    assert!(locks.mutex("slow").try_lock().await.unwrap().is_none());
+    assert!(locks.mutex("slow").try_lock().await.none_if_busy().unwrap().is_none());
     assert_eq!(log.events("gave up waiting", "slow").len(), 1);
-    assert!(world.until(locks.mutex("slow").lock_for(ms(20))).await.unwrap().is_none());
+    assert!(world.until(locks.mutex("slow").lock_for(ms(20))).await.none_if_busy().unwrap().is_none());
     assert_eq!(log.events("still waiting", "slow").len(), still.len());
     drop(guard);
 }
@@ -332,7 +333,7 @@ async fn long_wait_records_each_field_once() {
     let (log, world) = (install_log(), World::new());
     let mutex = world.locks().mutex("a").ttl(ms(1000));
     let _held = mutex.lock().await.unwrap();
-    assert!(world.until(mutex.lock_for(ms(20_000))).await.unwrap().is_none());
+    assert!(world.until(mutex.lock_for(ms(20_000))).await.none_if_busy().unwrap().is_none());
     assert!(world.store().calls(Verb::Acquire) > 5, "the waiter learns its position repeatedly");
     let span = log.spans(ACQUIRE_SPAN, "a").remove(1).1;
     // The position, three fields of the holder, the outcome and the duration.

@@ -5,13 +5,13 @@ use std::future::pending;
 use futures_util::FutureExt as _;
 use futures_util::future::join3;
 use leasehold::testing::World;
-use leasehold::{ErrorKind, Guard, Locks, Owner, Result, RunOutcome, RwLock};
+use leasehold::{ErrorKind, Guard, Locks, NoneIfBusy, Owner, Result, RunOutcome, RwLock};
 
 use crate::common::{assert_one_line, isolate, secs, warnings};
 
 /// Returns whether a wait for the write lock ends with `Deadlock`. Otherwise it must time out.
 async fn is_deadlock(lock: RwLock) -> bool {
-    match lock.write_for(secs(60)).await {
+    match lock.write_for(secs(60)).await.none_if_busy() {
         Err(error) if error.kind() == ErrorKind::Deadlock => true,
         outcome => outcome.unwrap().map(|_| panic!("two holders")).is_some(),
     }

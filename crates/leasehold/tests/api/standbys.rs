@@ -7,7 +7,7 @@ use futures_util::FutureExt as _;
 use leasehold::store::{Acquired, Claim, Store};
 use leasehold::stores::memory::MemoryStore;
 use leasehold::testing::World;
-use leasehold::{Error, ErrorKind, Fairness, Result};
+use leasehold::{Error, ErrorKind, Fairness, NoneIfBusy, Result};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::postgres::PostgresServer;
@@ -100,7 +100,7 @@ async fn rejection_ends_a_first_claim_and_a_limited_wait() {
     store.rejects.store(false, Ordering::SeqCst);
     election.run(async |_| ()).await.unwrap();
     store.rejects.store(true, Ordering::SeqCst);
-    errors.push(in_time("a campaign", election.campaign_for(secs(600))).await.unwrap_err());
+    errors.push(in_time("a campaign", election.campaign_for(secs(600))).await.none_if_busy().unwrap_err());
     errors.push(in_time("a lock", locks.mutex("a").lock()).await.unwrap_err());
     errors.push(in_time("a set", locks.all(["a", "b"]).lock()).await.unwrap_err());
     assert!(errors.iter().all(|error| error.kind() == ErrorKind::Rejected), "{errors:?}");

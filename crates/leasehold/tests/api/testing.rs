@@ -8,7 +8,7 @@ use std::time::Duration;
 use leasehold::admin::RENEWALS_PER_TTL;
 use leasehold::keyed::{KeyedLocks, KeyedMutex};
 use leasehold::testing::{Fault, Verb, World};
-use leasehold::{ErrorKind, FencingToken, Locks, Loss, Owner, Released, Status};
+use leasehold::{ErrorKind, FencingToken, Locks, Loss, NoneIfBusy, Owner, Released, Status};
 
 use crate::common::{in_time, ms, secs, spawn_lock, started};
 
@@ -257,7 +257,7 @@ async fn data_loss_is_reported_and_frees_the_lock() {
     world.forget_everything();
     assert_eq!(world.until(guard.lost()).await, Loss::Removed);
     assert_eq!(world.now(), then, "at once");
-    assert!(locks.mutex("bill").try_lock().await.unwrap().is_some());
+    assert!(locks.mutex("bill").try_lock().await.none_if_busy().unwrap().is_some());
 }
 
 #[tokio::test]
@@ -369,7 +369,8 @@ fn advance_waits_for_blocking_threads() {
     let locks = leasehold::blocking::Locks::from(world.locks());
     let guard = locks.mutex("bill").max_hold(secs(45)).lock().unwrap();
     std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| locks.mutex("bill").lock_for(secs(100)).unwrap().is_some());
+        let waiting =
+            scope.spawn(|| locks.mutex("bill").lock_for(secs(100)).none_if_busy().unwrap().is_some());
         while locks.show("bill").unwrap().waiters == 0 {
             std::thread::yield_now();
         }

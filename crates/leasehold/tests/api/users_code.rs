@@ -9,7 +9,7 @@ use std::time::Duration;
 use leasehold::keyed::KeyedLocks;
 use leasehold::stores::memory::{Fault, Verb};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{Locks, Released, clock};
+use leasehold::{Locks, NoneIfBusy, Released, clock};
 use leasehold_chaos::eventually;
 use pollster::block_on;
 use tracing::span::{Attributes, Id, Record};
@@ -128,7 +128,7 @@ fn panicking_subscriber_orphans_no_lock() {
     install_subscriber();
     let (store, locks) = memory();
     let guard = block_on(locks.mutex("a").ttl(TTL).lock()).unwrap();
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     drop(block_on(locks.mutex("a").lock()).unwrap());
     // A loss is still reported.
@@ -149,7 +149,7 @@ fn panicking_subscriber_does_not_stop_release_retries() {
     drop(guard);
     within("all releases", locks.clone().close());
     assert_eq!(store.calls(Verb::Release), 4);
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_some());
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_some());
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn sqlite_worker_survives_a_panicking_subscriber() {
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     let next = within("the wait", async move { next.join().unwrap() }).unwrap();
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
-    assert!(block_on(here.mutex("a").try_lock()).unwrap().is_some());
+    assert!(block_on(here.mutex("a").try_lock()).none_if_busy().unwrap().is_some());
 }
 
 #[test]

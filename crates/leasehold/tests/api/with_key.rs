@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use leasehold::keyed::{KeyedFuture, KeyedLocks, KeyedMutex, with_key};
 use leasehold::testing::World;
-use leasehold::{ErrorKind, FencingToken, Locks, Released, clock};
+use leasehold::{ErrorKind, FencingToken, Locks, NoneIfBusy, Released, clock};
 use leasehold_chaos::servers::RedisServer;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
@@ -80,14 +80,14 @@ async fn key_is_released_however_the_work_ends() {
         for (text, expected) in [("7", Some(8)), ("no number", None)] {
             let mut service = Service { keys: keys.clone(), total: 1 };
             assert_eq!(tokio::spawn(async move { service.add(text).await }).await.unwrap().ok(), expected);
-            assert!(locks.mutex("a").try_lock().await.unwrap().is_some());
+            assert!(locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some());
         }
 
         assert!(tokio::spawn(with_key(&keys, "a", async |_| inject_panic())).await.unwrap_err().is_panic());
         assert_released(&locks).await;
 
         let call = working(&keys).await;
-        assert!(locks.mutex("a").try_lock().await.unwrap().is_none());
+        assert!(locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_none());
         drop(started(with_key(&keys, "a", async |_| panic!("the key is busy"))));
         std::thread::spawn(|| drop(call)).join().unwrap();
         assert_released(&locks).await;
@@ -150,7 +150,7 @@ async fn work_that_outlasts_its_lock_fails_and_leaves_the_next_holder_alone() {
 #[tokio::test]
 async fn key_is_renewed_while_the_work_runs_but_not_after_a_bare_acquire() {
     let world = World::new();
-    let is_held = async |name| world.locks().mutex(name).try_lock().await.unwrap().is_none();
+    let is_held = async |name| world.locks().mutex(name).try_lock().await.none_if_busy().unwrap().is_none();
     let plain = KeyedLocks::new(&world.locks());
     let all: [Arc<dyn KeyedMutex>; 2] = [Arc::new(plain.clone()), Arc::new(Slow(plain.clone(), || ()))];
     for keys in all {
@@ -171,7 +171,7 @@ async fn key_that_a_wrapper_fails_to_release_expires() {
     let keys = Arc::new(Slow(KeyedLocks::new(&world.locks()), || inject_panic()));
     assert!(tokio::spawn(with_key(&keys, "a", async |_| ())).await.unwrap_err().is_panic());
     world.advance(secs(121)).await;
-    assert!(world.locks().mutex("a").try_lock().await.unwrap().is_some());
+    assert!(world.locks().mutex("a").try_lock().await.none_if_busy().unwrap().is_some());
 }
 
 #[tokio::test]
@@ -197,7 +197,7 @@ async fn failed_release_keeps_the_result_of_the_work() {
     assert!(work.await.unwrap().is_err());
     world.unavailable(false);
     world.advance(secs(10)).await;
-    assert!(world.locks().mutex("a").try_lock().await.unwrap().is_some());
+    assert!(world.locks().mutex("a").try_lock().await.none_if_busy().unwrap().is_some());
 }
 
 #[tokio::test]

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use leasehold::Mode;
 use leasehold::store::Store as _;
+use leasehold::{Mode, NoneIfBusy};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::{eventually, tool};
 
@@ -54,7 +54,7 @@ fn planned_failover_delays_only_the_locks_of_its_shard() {
     let refusal = await_refusal(&locks, &name);
     assert!(refusal.to_string().contains("has taken over"), "{refusal}");
     assert!(!is_refused(&cluster, &elsewhere));
-    assert!(in_time("the period ends", locks.mutex(&name).try_lock()).unwrap().is_some());
+    assert!(in_time("the period ends", locks.mutex(&name).try_lock()).none_if_busy().unwrap().is_some());
 }
 
 #[test]

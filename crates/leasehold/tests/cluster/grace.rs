@@ -1,7 +1,7 @@
 //! The option `grace`, with all locks in one slot.
 
 use leasehold::admin::Severity;
-use leasehold::{Locks, Mode};
+use leasehold::{Locks, Mode, NoneIfBusy};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use pollster::block_on;
@@ -19,7 +19,7 @@ fn serving() -> (Cluster, usize, Locks) {
 
 fn assert_in_grace(locks: &Locks) {
     eventually("the store replies", || {
-        block_on(locks.mutex("free").try_lock()).unwrap_err().grace_left().is_some()
+        block_on(locks.mutex("free").try_lock()).none_if_busy().unwrap_err().grace_left().is_some()
     });
 }
 
@@ -42,7 +42,7 @@ fn every_mode_is_reclaimed_after_a_loss_and_a_migration() {
     }
     cluster.end_grace(away, HOUR);
     for guard in guards {
-        assert!(block_on(locks.mutex(guard.name().as_bytes()).try_lock()).unwrap().is_none());
+        assert!(block_on(locks.mutex(guard.name().as_bytes()).try_lock()).none_if_busy().unwrap().is_none());
         unlock(guard);
     }
 }

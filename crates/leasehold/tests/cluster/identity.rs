@@ -1,5 +1,6 @@
 //! A connection carries locks only if it leads to the client's own cluster.
 
+use leasehold::NoneIfBusy;
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
@@ -15,7 +16,11 @@ fn stranger_at_a_masters_address_grants_nothing() {
         proxy.set_upstream(stranger.port());
         proxy.cut_all();
         eventually("the stranger is refused", || {
-            block_on(mutex.try_lock()).unwrap_err().to_string().contains("does not belong to the cluster")
+            block_on(mutex.try_lock())
+                .none_if_busy()
+                .unwrap_err()
+                .to_string()
+                .contains("does not belong to the cluster")
         });
         assert_eq!(stranger.cli(&["DBSIZE"]), "0");
     }

@@ -255,7 +255,7 @@ fn contend_during(cluster: &Cluster, name: &str, mut inject_fault: impl FnMut() 
             scope.spawn(move || {
                 let mutex = locks.mutex(name).ttl(TTL);
                 while !stop.load(Ordering::Relaxed) {
-                    let guard = block_on(mutex.lock_for(WAIT_TIMEOUT)).unwrap().expect("no waiter starves");
+                    let guard = block_on(mutex.lock_for(WAIT_TIMEOUT)).expect("no waiter starves");
                     assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two holders");
                     done.fetch_add(1, Ordering::Relaxed);
                     assert_eq!(inside.fetch_sub(1, Ordering::SeqCst), 1);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use leasehold::admin::{Query, Record};
 use leasehold::store::{Acquired, Held, Replication, Store, Ticket};
-use leasehold::{ErrorKind, Released};
+use leasehold::{ErrorKind, NoneIfBusy, Released};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use pollster::block_on;
@@ -53,10 +53,10 @@ fn lock_in_a_migrating_slot_stays_exclusive_and_can_be_released() {
     cluster.begin_move(slot, 0, 2);
     // Nothing has moved yet.
     block_on(guard.extend(TTL)).unwrap();
-    assert!(block_on(others.mutex(&name).try_lock()).unwrap().is_none());
+    assert!(block_on(others.mutex(&name).try_lock()).none_if_busy().unwrap().is_none());
     assert!(cluster.move_keys(slot, 0, 2, |_| true) >= 2);
     block_on(guard.extend(TTL)).unwrap();
-    assert!(block_on(others.mutex(&name).try_lock()).unwrap().is_none());
+    assert!(block_on(others.mutex(&name).try_lock()).none_if_busy().unwrap().is_none());
     assert!(cluster.errors("ASK") >= 2, "requests were redirected");
     assert_eq!(cluster.errors("MOVED"), 0, "ASK does not change the slot map");
     let token = guard.fencing_token();
@@ -77,7 +77,7 @@ fn partly_migrated_lock_is_retried_and_then_unavailable() {
     cluster.begin_move(slot, 0, 1);
     let fence = side_key(&name, "fence");
     assert_eq!(cluster.move_keys(slot, 0, 1, |key| key == fence), 1);
-    let error = block_on(others.mutex(&name).try_lock()).unwrap_err();
+    let error = block_on(others.mutex(&name).try_lock()).none_if_busy().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.to_string().contains("moving") && error.to_string().contains(&name), "{error}");
     let tried = cluster.errors("TRYAGAIN");
@@ -86,7 +86,7 @@ fn partly_migrated_lock_is_retried_and_then_unavailable() {
     block_on(guard.extend(TTL)).unwrap();
     let trying = std::thread::spawn({
         let mutex = connect(&format!("{}?timeout=20s", cluster.url())).mutex(&name);
-        move || block_on(mutex.try_lock())
+        move || block_on(mutex.try_lock()).none_if_busy()
     });
     eventually("the claim is retried", || cluster.errors("TRYAGAIN") > tried + 3);
     cluster.move_keys(slot, 0, 1, |_| true);
@@ -137,7 +137,7 @@ fn waiter_subscribed_at_the_old_node_is_not_handed_the_lock() {
     cluster.end_move(slot, 1);
     // The new node sees no subscriber, although a message could still reach the waiter through the old node.
     let other = connect(&cluster.url());
-    let guard = block_on(other.mutex(&name).try_lock()).unwrap().expect("no waiter is reachable yet");
+    let guard = block_on(other.mutex(&name).try_lock()).expect("no waiter is reachable yet");
     let token = guard.fencing_token();
     eventually("the waiter subscribes at the new node", || {
         !cluster.nodes[1].cli(&["PUBSUB", "SHARDCHANNELS"]).is_empty()

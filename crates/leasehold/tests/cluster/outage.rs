@@ -1,5 +1,6 @@
 //! A cluster that rejects writes for a while.
 
+use leasehold::NoneIfBusy;
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use pollster::block_on;
@@ -17,7 +18,7 @@ fn cluster_waiter_survives_a_lack_of_replicas() {
     on_all_nodes(&cluster, "CONFIG SET min-replicas-to-write 1");
     eventually("the waiter retries or fails", || cluster.errors("NOREPLICAS") >= 3 || waiter.has_ended());
     assert!(!waiter.has_ended(), "the waiter gave up");
-    let error = block_on(connect(&cluster.url()).mutex("b").try_lock()).unwrap_err();
+    let error = block_on(connect(&cluster.url()).mutex("b").try_lock()).none_if_busy().unwrap_err();
     assert!(error.is_transient(), "{error}");
     on_all_nodes(&cluster, "CONFIG SET min-replicas-to-write 0");
     serve_in_order(holder, [waiter]);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use leasehold::admin::{Query, Severity};
 use leasehold::store::{Name, Persistence, Renewal, Store};
-use leasehold::{ErrorKind, Locks, Loss, Released, Status, clock};
+use leasehold::{ErrorKind, Locks, Loss, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Fault};
@@ -162,7 +162,7 @@ fn replicated_lock_survives_failover() {
     assert_eq!(cluster.nodes[3].cli(&["CONFIG", "SET", "cluster-replica-no-failover", "no"]), "OK");
     eventually("the new master confirms the lock", || guard.status() == Status::Held);
     wait_until_forgotten(&cluster, 0);
-    assert!(block_on(connect(&cluster.url()).mutex(&name).try_lock()).unwrap().is_none());
+    assert!(block_on(connect(&cluster.url()).mutex(&name).try_lock()).none_if_busy().unwrap().is_none());
     unlock(guard);
     assert_eq!(cluster.nodes[3].cli(&["EXISTS", &name]), "0");
 }
@@ -259,12 +259,12 @@ fn cluster_down_is_reported_and_locking_resumes_after_recovery() {
     let (here, there) = (cluster.name_at(0, "here-"), cluster.name_at(1, "there-"));
     let guard = lock(&locks.mutex(&here));
     cluster.nodes[1].kill9();
-    let error = block_on(locks.mutex(&there).try_lock()).unwrap_err();
+    let error = block_on(locks.mutex(&there).try_lock()).none_if_busy().unwrap_err();
     assert!(error.is_transient(), "{error}");
     eventually("the other nodes detect the failure", || {
         cluster.nodes[0].cli(&["CLUSTER", "INFO"]).contains("cluster_state:fail")
     });
-    let error = block_on(locks.mutex(&here).try_lock()).unwrap_err();
+    let error = block_on(locks.mutex(&here).try_lock()).none_if_busy().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(
         error.to_string().contains("the cluster is down") && error.to_string().contains(&here),
@@ -313,7 +313,7 @@ fn wrong_password_or_url_scheme_gives_a_clear_error() {
     assert!(error.to_string().contains("use redis://"), "{error}");
     let node = Cluster::without_replicas(&[]);
     let locks = connect(&node.nodes[0].url());
-    let error = block_on(locks.mutex(node.name_at(1, "x")).try_lock()).unwrap_err();
+    let error = block_on(locks.mutex(node.name_at(1, "x")).try_lock()).none_if_busy().unwrap_err();
     assert!(error.to_string().contains("redis+cluster://"), "{error}");
 }
 

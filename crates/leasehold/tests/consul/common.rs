@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use leasehold::stores::consul::{ConsulConfig, ConsulStore};
-use leasehold::{Guard, Locks, Mutex, Result, clock};
+use leasehold::{Guard, Locks, Mutex, NoneIfBusy, Result, clock};
 use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
 use leasehold_chaos::consul::{ConsulAgent, ConsulCluster};
 use leasehold_chaos::proxy::{Injected, Proxy};
@@ -48,14 +48,14 @@ impl Ledger {
     /// Like [`lock`](Self::lock), but panics after [`LONG`].
     #[track_caller]
     pub(crate) fn lock_soon(&self, mutex: &Mutex) -> Guard {
-        self.record(block_on(mutex.lock_for(LONG)).unwrap().expect("the lock is free in time"))
+        self.record(block_on(mutex.lock_for(LONG)).expect("the lock is free in time"))
     }
 
     /// Like [`lock_soon`](Self::lock_soon), but retries transient errors.
     #[track_caller]
     pub(crate) fn lock_with_retries(&self, mutex: &Mutex) -> Guard {
         let mut guard = None;
-        within(LONG, "the lock is granted", || match block_on(mutex.lock_for(LONG)) {
+        within(LONG, "the lock is granted", || match block_on(mutex.lock_for(LONG)).none_if_busy() {
             Ok(granted) => {
                 guard = granted;
                 guard.is_some()

@@ -2,7 +2,7 @@
 //! `Ledger` checks that tokens keep growing throughout.
 
 use leasehold::admin::Severity;
-use leasehold::{ErrorKind, Loss, Released, Status, clock};
+use leasehold::{ErrorKind, Loss, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::consul::{ConsulAgent, ConsulCluster, MASTER_TOKEN};
 use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::{eventually, within};
@@ -90,7 +90,7 @@ fn lock_delay_applies_after_a_loss_but_not_after_a_release() {
     let guard = ledger.lock(&mutex);
     drop(guard);
     eventually("the dropped guard's lock is free at once", || {
-        block_on(mutex.try_lock()).unwrap().is_some_and(|guard| {
+        block_on(mutex.try_lock()).none_if_busy().unwrap().is_some_and(|guard| {
             ledger.unlock(ledger.record(guard));
             true
         })
@@ -99,10 +99,10 @@ fn lock_delay_applies_after_a_loss_but_not_after_a_release() {
     agent.destroy_session(&agent.session_of(&key("a")).unwrap());
     // The lock-delay outlasts these waits.
     assert!(
-        in_time("the attempt ends", mutex.try_lock()).unwrap().is_none(),
+        in_time("the attempt ends", mutex.try_lock()).none_if_busy().unwrap().is_none(),
         "granted during the lock-delay"
     );
-    assert!(in_time("the wait ends", mutex.lock_for(ms(1_500))).unwrap().is_none());
+    assert!(in_time("the wait ends", mutex.lock_for(ms(1_500))).none_if_busy().unwrap().is_none());
 }
 
 #[test]
@@ -332,7 +332,7 @@ fn lock_survives_a_temporary_loss_of_read_permission() {
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(error.to_string().contains("key"), "the error must name the permission: {error}");
     block_on(kept.extend(ms(60_000))).unwrap();
-    let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
+    let error = block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     rules(all);
     within(ms(20_000), "renewal works again", || block_on(guard.extend(ms(60_000))).is_ok());

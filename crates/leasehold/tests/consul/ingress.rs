@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use leasehold::admin::Query;
-use leasehold::{Error, ErrorKind, Locks, Status};
+use leasehold::{Error, ErrorKind, Locks, NoneIfBusy, Status};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::within;
 use pollster::block_on;
@@ -138,7 +138,7 @@ fn ingress_404_does_not_make_a_lock_look_free() {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{unrouted}: {error}");
         assert!(error.to_string().contains("not from Consul: 404 no route"), "{error}");
     }
-    let error = block_on(locks.mutex("b").try_lock()).unwrap_err();
+    let error = block_on(locks.mutex("b").try_lock()).none_if_busy().unwrap_err();
     assert!(error.is_transient(), "{error}");
     ingress.set_unrouted(None);
     block_on(guard.unlock()).unwrap();

@@ -83,7 +83,7 @@ fn dead_waiters_place_goes_with_the_next_grant_and_never_stops_a_try() {
     let agent = ConsulAgent::start();
     abandon_place(&agent, "a/.lock");
     let mutex = connect_to(&agent).mutex("a");
-    unlock(block_on(mutex.try_lock()).unwrap().expect("a try ignores the line"));
+    unlock(block_on(mutex.try_lock()).expect("a try ignores the line"));
     assert!(ConsulLock::start(&agent, &[], "a", "true").end().success());
     assert_eq!(places(&agent).len(), 1);
     unlock(lock(&mutex));

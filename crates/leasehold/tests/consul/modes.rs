@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use leasehold::store::Mode::{Exclusive, Shared};
 use leasehold::store::{Claim, Mode, Name, Renewal, Store};
-use leasehold::{ErrorKind, Guard, Locks, Released, clock};
+use leasehold::{ErrorKind, Guard, Locks, NoneIfBusy, Released, clock};
 use leasehold_chaos::consul::{ConsulAgent, ConsulLock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Proxy};
@@ -34,7 +34,7 @@ pub(crate) fn claim(mode: Mode) -> Claim {
 }
 
 pub(crate) fn try_take(locks: &Locks, mode: Mode) -> Option<Guard> {
-    block_on(locks.mutex("a").mode(mode).try_lock()).unwrap()
+    block_on(locks.mutex("a").mode(mode).try_lock()).none_if_busy().unwrap()
 }
 
 pub(crate) fn wait_for(locks: &Locks, mode: Mode) -> Waiter {
@@ -131,7 +131,7 @@ fn processes_that_race_for_the_document_all_finish_within_the_limit() {
         let inside = AtomicU32::new(0);
         block_on(join_all(clients.iter().map(|locks| async {
             for _ in 0..25 {
-                let permit = locks.semaphore("a", limit).acquire_for(LONG).await.unwrap().unwrap();
+                let permit = locks.semaphore("a", limit).acquire_for(LONG).await.unwrap();
                 assert!(inside.fetch_add(1, Ordering::SeqCst) < limit);
                 clock::sleep(Duration::from_millis(2)).await;
                 inside.fetch_sub(1, Ordering::SeqCst);
@@ -275,7 +275,7 @@ fn nested_names_are_separate_locks() {
     let locks = connect_to(&agent);
     let names = ["a/b", "ab", "a/.lock", "a/.lock-member-x", "a/.lock-session-x", "a/.lock-waiter-x"];
     for mode in [Exclusive, Shared] {
-        let nested = names.map(|name| block_on(locks.mutex(name).mode(mode).try_lock()).unwrap().unwrap());
+        let nested = names.map(|name| block_on(locks.mutex(name).mode(mode).try_lock()).unwrap());
         let reader = try_take(&locks, Shared).unwrap();
         let view = block_on(locks.show("a")).unwrap();
         assert_eq!((view.holders().count(), view.waiters), (1, 0));

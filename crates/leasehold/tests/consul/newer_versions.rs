@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use leasehold::admin::{Query, Severity};
 use leasehold::clock;
-use leasehold::{ErrorKind, Locks};
+use leasehold::{ErrorKind, Locks, NoneIfBusy};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::within;
 use pollster::block_on;
@@ -48,7 +48,8 @@ fn names_rejected_in_paths_can_be_listed_and_waited_for() {
             let guard = lock(&locks.mutex(name).ttl(TTL));
             assert_eq!(listed(&locks, &name[..name.len() - 1]), [name], "{prefix}");
             thread::scope(|scope| {
-                let waiter = scope.spawn(|| block_on(locks.mutex(name).ttl(TTL).lock_for(LONG)).unwrap());
+                let waiter = scope
+                    .spawn(|| block_on(locks.mutex(name).ttl(TTL).lock_for(LONG)).none_if_busy().unwrap());
                 // A rejected query shows that the thread is waiting.
                 let seen = ingress.intercepted();
                 within(LONG, "the thread is waiting", || ingress.intercepted() > seen);
@@ -84,7 +85,7 @@ fn client_agent_that_refuses_another_datacenter_is_not_an_outage() {
         let why = "cross datacenter lock must be created at server agent";
         request.contains("/v1/session/create").then_some(("500 Internal Server Error", why))
     }));
-    let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
+    let error = block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap_err();
     assert!(
         error.kind() == ErrorKind::Rejected && error.to_string().contains("need a server agent"),
         "{error}"
@@ -98,7 +99,7 @@ fn rate_limited_writes_are_retried_with_backoff() {
     // Create a session first.
     let guard = lock(&locks.mutex("held").ttl(TTL));
     ingress.set_filter(Some(limited));
-    let error = block_on(locks.mutex("a").ttl(TTL).try_lock()).unwrap_err();
+    let error = block_on(locks.mutex("a").ttl(TTL).try_lock()).none_if_busy().unwrap_err();
     assert_eq!((error.kind(), ingress.intercepted()), (ErrorKind::Unavailable, 1), "{error}");
     ingress.set_filter(Some(limited));
     let error = block_on(guard.unlock()).unwrap_err();
@@ -108,6 +109,6 @@ fn rate_limited_writes_are_retried_with_backoff() {
     let writes = ingress.intercepted();
     assert!((2..=5).contains(&writes), "{writes}");
     ingress.set_filter(None);
-    let next = block_on(locks.mutex("held").ttl(TTL).lock_for(LONG)).unwrap().expect("the lock is released");
+    let next = block_on(locks.mutex("held").ttl(TTL).lock_for(LONG)).expect("the lock is released");
     unlock(next);
 }

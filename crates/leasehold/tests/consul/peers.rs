@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use leasehold::admin::Broken;
-use leasehold::{Loss, Released, Status, clock};
+use leasehold::{Loss, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::consul::{ConsulAgent, ConsulLock};
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
@@ -165,7 +165,7 @@ fn leasehold_waits_for_consul_lock() {
     let command = format!("while [ ! -e {} ]; do sleep 0.05; done", marker.display());
     let theirs = ConsulLock::start(&agent, &[], "a", &command);
     eventually("consul lock holds", || agent.session_of(&key("a")).is_some());
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
     let waiter = Waiter::start(&locks.mutex("a"));
     block_on(clock::sleep(ms(2_000)));
     assert!(!waiter.has_ended(), "Leasehold took a held lock");

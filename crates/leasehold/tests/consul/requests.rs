@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use leasehold::admin::Severity;
 use leasehold::store::{Acquired, Claim, Fencing, Held, Name, Renewal, Store};
-use leasehold::{ErrorKind, clock};
+use leasehold::{ErrorKind, NoneIfBusy, clock};
 use leasehold_chaos::consul::{ConsulAgent, ConsulLock, MASTER_TOKEN};
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::{eventually, within};
@@ -56,7 +56,7 @@ fn try_lock_on_a_busy_lock_takes_at_most_two_requests_and_writes_nothing() {
     let holder = ledger.lock(&connect_to(&agent).mutex("a"));
     let before = entry(&agent, "a").unwrap();
     let (proxy, locks) = proxied(&agent, "lock_delay=0s");
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
     assert!(proxy.count(is_foreground) <= 2, "{:?}", proxy.commands());
     assert_eq!(entry(&agent, "a").unwrap(), before);
     ledger.unlock(holder);
@@ -225,14 +225,15 @@ fn nested_and_unusual_names_are_distinct_locks() {
         .iter()
         .map(|name| {
             let shown = String::from_utf8_lossy(name).into_owned();
-            let guard =
-                block_on(locks.mutex(name).try_lock()).unwrap_or_else(|error| panic!("{shown}: {error}"));
+            let guard = block_on(locks.mutex(name).try_lock())
+                .none_if_busy()
+                .unwrap_or_else(|error| panic!("{shown}: {error}"));
             guard.unwrap_or_else(|| panic!("{shown} collides"))
         })
         .collect();
     for name in names {
         assert!(
-            block_on(locks.mutex(name).try_lock()).unwrap().is_none(),
+            block_on(locks.mutex(name).try_lock()).none_if_busy().unwrap().is_none(),
             "{}",
             String::from_utf8_lossy(name)
         );
@@ -252,13 +253,13 @@ fn semaphore_at_the_key_is_busy_and_foreign_data_is_rejected() {
     let before = entry(&agent, "sem").unwrap();
     let shown = block_on(locks.show("sem")).unwrap().holder.expect("the lock has a holder");
     assert!(shown.foreign.as_ref().is_some_and(|foreign| foreign.contains("a Consul semaphore")), "{shown}");
-    assert!(block_on(locks.mutex("sem").try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("sem").try_lock()).none_if_busy().unwrap().is_none());
     assert_eq!(entry(&agent, "sem").unwrap(), before);
     // Unrelated data at the key must not be overwritten either.
     agent.ask("PUT", "/v1/kv/config/.lock?flags=7", "precious");
     let error = block_on(locks.mutex("config").lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
-    assert!(block_on(locks.mutex("config").try_lock()).is_err());
+    assert!(block_on(locks.mutex("config").try_lock()).none_if_busy().is_err());
     assert_eq!(agent.ask("GET", "/v1/kv/config/.lock?raw", ""), "precious");
     let shown = block_on(locks.show("config")).unwrap().holder.expect("the lock has a holder");
     assert!(shown.foreign.is_some_and(|foreign| foreign.contains("no lock's")));
@@ -645,7 +646,7 @@ async fn ttl_rejected_by_the_server_is_not_a_transient_error() {
     let token = agent.token("app", rules);
     // The token cannot read the agent's settings, so only the server's reply reveals the minimum.
     let locks = connect(&format!("consul://:{token}@127.0.0.1:{}", agent.port()));
-    let error = block_on(locks.mutex("a").ttl(TTL).lock_for(ms(20_000))).unwrap_err();
+    let error = block_on(locks.mutex("a").ttl(TTL).lock_for(ms(20_000))).none_if_busy().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(error.to_string().contains("TTL"), "{error}");
 }

@@ -14,7 +14,7 @@ use leasehold::stores::consul::ConsulStore;
 use leasehold::stores::memory::MemoryStore;
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{ErrorKind, Released, Status};
+use leasehold::{ErrorKind, NoneIfBusy, Released, Status};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 
@@ -544,7 +544,7 @@ async fn guard_is_renewed_until_its_session_is_destroyed() {
     let guard = locks.mutex("a").ttl(ttl).lock().await.unwrap();
     let before = agent.sessions();
     for _ in 0..20 {
-        assert!(others.mutex("a").ttl(ttl).try_lock().await.unwrap().is_none());
+        assert!(others.mutex("a").ttl(ttl).try_lock().await.none_if_busy().unwrap().is_none());
     }
     assert_eq!(agent.sessions(), before + 1, "all attempts share one session");
     // Consul keeps an unrenewed session for up to twice its TTL, so wait longer than that.

@@ -3,7 +3,8 @@
 
 use std::thread;
 
-use leasehold::{Guard, Loss, Released, Status, clock};
+use futures_util::FutureExt;
+use leasehold::{Guard, Loss, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::etcd::{EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{Fault, GrpcProxy};
@@ -64,7 +65,7 @@ fn long_timeout_outlasts_an_unanswered_ping() {
     let server = EtcdServer::start();
     let mutex = connect(&format!("{}?timeout=30s", server.url())).mutex("a").ttl(ms(120_000));
     server.pause();
-    let attempt = thread::spawn(move || block_on(mutex.try_lock()));
+    let attempt = thread::spawn(move || block_on(mutex.try_lock()).none_if_busy());
     // Longer than the interval of the pings plus their default timeout.
     block_on(clock::sleep(ms(9_000)));
     server.resume();
@@ -80,7 +81,7 @@ fn unanswered_call_moves_to_another_member_however_long_the_timeout() {
     block_on(locks.show("a")).unwrap();
     proxies.iter().max_by_key(|proxy| proxy.count(|_| true)).unwrap().black_hole(true);
     // This call has a third of the TTL, far less than the timeout.
-    assert!(block_on(locks.mutex("a").ttl(ms(6_000)).try_lock()).unwrap().is_some());
+    assert!(block_on(locks.mutex("a").ttl(ms(6_000)).try_lock()).none_if_busy().unwrap().is_some());
 }
 
 #[test]
@@ -254,7 +255,7 @@ fn lock_is_lost_when_its_key_is_replaced() {
     assert_eq!(wait_for_loss(&guard), Loss::Removed);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
     assert_eq!(keys(&server, "a").len(), 1, "the foreign key must not be deleted");
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
 }
 
 #[test]
@@ -421,7 +422,7 @@ fn late_request_whose_tombstone_was_deleted_does_not_keep_the_lock() {
 fn dropped_try_lock_that_its_release_overtakes_creates_nothing() {
     let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let held = proxy.inject(Fault::HoldRequest, acquires("a"));
-    abandon(locks.mutex("a").try_lock(), || held.happened());
+    abandon(locks.mutex("a").try_lock().map(NoneIfBusy::none_if_busy), || held.happened());
     // Closing waits for the background release.
     block_on(locks.close());
     held.release();

@@ -9,7 +9,7 @@ use leasehold::admin::Query;
 use leasehold::store::Mode::{self, Exclusive, Shared};
 use leasehold::store::{Acquired, Claim, ClaimId, Held, Renewal, Store, Ticket, Woken};
 use leasehold::stores::etcd::EtcdStore;
-use leasehold::{ErrorKind, Guard, Locks, Loss, Released, clock};
+use leasehold::{ErrorKind, Guard, Locks, Loss, NoneIfBusy, Released, clock};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
@@ -42,7 +42,7 @@ fn take(locks: &Locks, mode: Mode) -> Guard {
 }
 
 fn try_take(locks: &Locks, mode: Mode) -> Option<Guard> {
-    block_on(locks.mutex(NAME).mode(mode).try_lock()).unwrap()
+    block_on(locks.mutex(NAME).mode(mode).try_lock()).none_if_busy().unwrap()
 }
 
 fn wait(locks: &Locks, mode: Mode) -> Waiter {

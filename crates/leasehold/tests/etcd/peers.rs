@@ -8,7 +8,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::thread;
 
 use leasehold::admin::Broken;
-use leasehold::{FencingToken, Locks, Loss, Released, Status, clock};
+use leasehold::{FencingToken, Locks, Loss, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 use leasehold_chaos::eventually;
@@ -80,7 +80,7 @@ fn leasehold_and_etcdctl_exclude_each_other() {
         let mut theirs = Etcdctl::lock(&server, "shared", 10);
         let key = theirs.held();
         assert!(
-            block_on(locks.mutex("shared").try_lock()).unwrap().is_none(),
+            block_on(locks.mutex("shared").try_lock()).none_if_busy().unwrap().is_none(),
             "we took a lock that etcdctl has"
         );
         let view = block_on(locks.show("shared")).unwrap();
@@ -99,7 +99,7 @@ fn leasehold_and_etcdctl_exclude_each_other() {
         assert!(waiting.process.try_wait().unwrap().is_none());
         unlock(guard);
         assert!(waiting.held().starts_with("shared/"), "etcdctl gets the released lock");
-        assert!(block_on(locks.mutex("shared").try_lock()).unwrap().is_none());
+        assert!(block_on(locks.mutex("shared").try_lock()).none_if_busy().unwrap().is_none());
     }
 }
 

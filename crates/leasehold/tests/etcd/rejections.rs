@@ -1,7 +1,7 @@
 //! Requests that etcd rejects: wrong passwords, missing permissions, expired auth tokens and a full database.
 
 use leasehold::admin::{Finding, Severity};
-use leasehold::{ErrorKind, Locks, Loss, Owner, Released, Status, clock};
+use leasehold::{ErrorKind, Locks, Loss, NoneIfBusy, Owner, Released, Status, clock};
 use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
@@ -168,7 +168,7 @@ fn holders_and_waiters_continue_when_authentication_is_switched_on_and_off() {
             let guard = lock(&first);
             let waiter = Waiter::start(&second);
             server.etcdctl(&["auth", switch]);
-            assert!(block_on(idle.try_lock()).unwrap().is_none());
+            assert!(block_on(idle.try_lock()).none_if_busy().unwrap().is_none());
             wait_for_renewal(&guard);
             unlock(guard);
             let guard = waiter.guard();
@@ -185,7 +185,7 @@ fn running_client_without_a_user_is_told_to_give_one() {
     let mut server = EtcdServer::start();
     let locks = connect(&server.url());
     server.enable_auth("locks/");
-    let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
+    let error = block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(error.to_string().contains("give a user and its password"), "{error}");
 }
@@ -242,7 +242,10 @@ fn full_server_rejects_new_locks_but_renews_and_releases() {
         let filling = "x".repeat(100_000);
         eventually("the server is full", || server.try_etcdctl(&["put", "filling", &filling]).is_err());
         assert!(server.etcdctl(&["alarm", "list"]).contains("NOSPACE"));
-        for attempt in [block_on(locks.mutex("b").lock()).map(Some), block_on(locks.mutex("b").try_lock())] {
+        for attempt in [
+            block_on(locks.mutex("b").lock()).map(Some),
+            block_on(locks.mutex("b").try_lock()).none_if_busy(),
+        ] {
             let error = attempt.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
             assert!(error.to_string().to_lowercase().contains("space"), "{error}");
@@ -285,7 +288,10 @@ fn client_that_connects_to_a_full_server_reads_and_releases() {
         assert!(block_on(locks.show("a")).unwrap().holder.is_some());
         assert_eq!(block_on(locks.release(&handle)).unwrap(), Released::Released);
         assert_eq!(keys(&server, "a"), []);
-        assert_eq!(block_on(locks.mutex("a").try_lock()).unwrap_err().kind(), ErrorKind::Rejected);
+        assert_eq!(
+            block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap_err().kind(),
+            ErrorKind::Rejected
+        );
         assert_eq!(finding_of(&url, "alarms").unwrap().severity, Severity::Failure);
         assert!(finding_of(&url, "least TTL").is_none());
 

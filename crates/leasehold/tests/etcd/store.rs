@@ -4,7 +4,7 @@ use std::thread;
 
 use leasehold::admin::Query;
 use leasehold::store::Fencing;
-use leasehold::{Connector, ErrorKind, Guard, Released, Status, clock};
+use leasehold::{Connector, ErrorKind, Guard, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{GrpcProxy, Message};
@@ -35,7 +35,7 @@ fn lock_and_unlock_cost_one_round_trip_each_on_a_warm_lease() {
             proxy.forget();
             let guard = match method {
                 "lock" => lock(&mutex),
-                _ => block_on(mutex.try_lock()).unwrap().expect("the lock is free"),
+                _ => block_on(mutex.try_lock()).expect("the lock is free"),
             };
             assert_eq!(calls(&proxy), ["Txn"], "{method}");
             unlock(guard);
@@ -53,7 +53,7 @@ fn try_lock_of_a_busy_lock_writes_nothing() {
     let before = scan(&server, "");
     proxy.forget();
     for _ in 0..3 {
-        assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
+        assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
     }
     assert_eq!(scan(&server, ""), before, "the keys and the revision must not change");
     assert_eq!(calls(&proxy), ["Txn", "Txn", "Txn"]);
@@ -200,9 +200,9 @@ fn nested_names_are_distinct_locks() {
     let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     // The child's key is older, so it sorts first under the parent's prefix.
     let child = lock(&locks.mutex("a/b"));
-    let parent = block_on(locks.mutex("a").try_lock()).unwrap().expect("the lock is free");
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
-    assert!(block_on(locks.mutex("a/b").try_lock()).unwrap().is_none());
+    let parent = block_on(locks.mutex("a").try_lock()).expect("the lock is free");
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
+    assert!(block_on(locks.mutex("a/b").try_lock()).none_if_busy().unwrap().is_none());
     let waiter = Waiter::start(&locks.mutex("a"));
     let others = Waiter::start(&locks.mutex("a/b"));
     unlock(parent);
@@ -221,8 +221,8 @@ fn keys_that_do_not_end_in_a_lease_id_are_ignored() {
     for foreign in ["a/", "a/foreign", "a/694d8f3a/x", "a/ 694d8f3a"] {
         server.etcdctl(&["put", foreign, "1"]);
     }
-    let guard = block_on(locks.mutex("a").try_lock()).unwrap().expect("the lock is free");
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
+    let guard = block_on(locks.mutex("a").try_lock()).expect("the lock is free");
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
     let waiter = Waiter::start(&locks.mutex("a"));
     let view = block_on(locks.show("a")).unwrap();
     assert_eq!((view.holder.unwrap().id, view.waiters), (Some(guard.claim_id()), 1));
@@ -261,7 +261,7 @@ fn foreign_key_without_a_lease_blocks_until_it_is_deleted() {
     let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     // Written as if by a tool that forgot to attach the lease, so it never expires.
     server.etcdctl(&["put", "a/694d8f3a11223344", ""]);
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
     let holder = block_on(locks.show("a")).unwrap().holder.unwrap();
     assert!(holder.foreign.is_some() && holder.id.is_none(), "{holder:?}");
     let waiter = Waiter::start(&locks.mutex("a"));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use leasehold::admin::{Asked, Broken, Handle};
 use leasehold::store::Renewal;
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{ErrorKind, FencingToken, Locks, Loss, Released, clock};
+use leasehold::{ErrorKind, FencingToken, Locks, Loss, NoneIfBusy, Released, clock};
 use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::site::{Kind, Site, shared};
@@ -86,7 +86,7 @@ fn break_with_a_wrong_token_or_of_a_free_lock_changes_nothing(deployment: &Deplo
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert!(matches!(break_lock(&operator, name, token, DELAY), Broken::NotHeld));
     assert_eq!(block_on(operator.note(name, "break")).unwrap(), None, "nothing was done");
-    let next = block_on(holders.mutex(name).try_lock()).unwrap().expect("the lock is free");
+    let next = block_on(holders.mutex(name).try_lock()).expect("the lock is free");
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
 }
 
@@ -105,12 +105,18 @@ fn holder_is_notified_and_the_waiter_gets_the_lock_after_the_delay(deployment: &
     assert_eq!((broken.holder.id, broken.holder.token), (Some(guard.claim_id()), Some(token)));
     assert!(broken.unwritten.is_none(), "{broken:?}");
     assert!(broken.free_in() <= delay);
-    assert!(block_on(operator.mutex(name).try_lock()).unwrap().is_none(), "granted during the delay");
+    assert!(
+        block_on(operator.mutex(name).try_lock()).none_if_busy().unwrap().is_none(),
+        "granted during the delay"
+    );
     assert_eq!(block_on(lost), Loss::Removed, "detected by renewal, not by expiry");
     let again = break_lock(&operator, name, token, Duration::ZERO);
     assert!(matches!(&again, Broken::HolderChanged(now) if now.id != Some(guard.claim_id())), "{again:?}");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
-    assert!(block_on(operator.mutex(name).try_lock()).unwrap().is_none(), "granted after the unlock");
+    assert!(
+        block_on(operator.mutex(name).try_lock()).none_if_busy().unwrap().is_none(),
+        "granted after the unlock"
+    );
     assert!(!waiters.iter().any(Waiter::has_ended));
     assert!(!broken.free_in().is_zero(), "the checks above outlasted the delay");
     assert_ne!(block_on(broken.pass_on()).unwrap(), Released::HeldByOther);
@@ -139,7 +145,7 @@ fn delay_is_not_capped_by_the_remaining_lease(deployment: &Deployment, name: &st
     assert!(broken.free_in() > lease, "{:?}", broken.free_in());
     block_on(clock::sleep(guard.valid_until().since(clock::now())));
     assert!(
-        block_on(operator.mutex(name).try_lock()).unwrap().is_none(),
+        block_on(operator.mutex(name).try_lock()).none_if_busy().unwrap().is_none(),
         "the lease is over, the delay is not"
     );
     assert_ne!(block_on(broken.pass_on()).unwrap(), Released::HeldByOther);
@@ -235,7 +241,7 @@ fn take_over_without_a_reply_frees_the_lock() {
         world.store().inject(Verb::Renew, [Fault::LoseReply]);
         assert_eq!(mutex.take_over(&handle).await.unwrap_err().kind(), ErrorKind::Unknown);
         world.settle().await;
-        assert!(mutex.try_lock().await.unwrap().is_some());
+        assert!(mutex.try_lock().await.none_if_busy().unwrap().is_some());
     });
 }
 
@@ -243,7 +249,7 @@ fn take_over_without_a_reply_frees_the_lock() {
 fn assert_handle_works(handle: &Handle, operator: &Locks, name: &str) {
     let Renewal::Renewed(left) = block_on(operator.renew(handle, 10 * TTL)).unwrap() else { panic!("lost") };
     assert!(left > TTL, "{left:?}");
-    assert!(block_on(operator.mutex(name).try_lock()).unwrap().is_none());
+    assert!(block_on(operator.mutex(name).try_lock()).none_if_busy().unwrap().is_none());
     assert_eq!(block_on(operator.release(handle)).unwrap(), Released::Released);
     assert_eq!(block_on(operator.release(handle)).unwrap(), Released::NotHeld);
     assert_eq!(block_on(operator.renew(handle, TTL)).unwrap(), Renewal::Lost);
@@ -328,6 +334,9 @@ fn unanswered_break_keeps_the_lock_for_the_delay_and_reports_that() {
     assert_eq!(error.kind(), ErrorKind::Unknown);
     assert!(error.to_string().contains("becomes available after 5s"), "{error}");
     assert_eq!(block_on(lost), Loss::Removed);
-    assert!(block_on(holders.mutex("a").try_lock()).unwrap().is_none(), "granted during the delay");
+    assert!(
+        block_on(holders.mutex("a").try_lock()).none_if_busy().unwrap().is_none(),
+        "granted during the delay"
+    );
     drop(in_time("the breaker's lease expires", holders.mutex("a").lock()).unwrap());
 }

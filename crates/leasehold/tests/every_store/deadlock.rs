@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use leasehold::admin::{LockView, Page, Query};
 use leasehold::store::{Held, Store, Ticket, Withdrawal};
 use leasehold::stores::etcd::EtcdStore;
@@ -15,7 +16,7 @@ use leasehold::stores::postgres::PostgresStore;
 use leasehold::stores::redis::{ClusterStore, RedisStore};
 use leasehold::stores::ring::RingStore;
 use leasehold::stores::sqlite::SqliteStore;
-use leasehold::{Error, ErrorKind, Guard, Locks, Owner, Released, clock};
+use leasehold::{Error, ErrorKind, Guard, Locks, NoneIfBusy, Owner, Released, clock};
 use leasehold_chaos::on_every_store;
 use leasehold_chaos::site::{Kind, Site};
 use tokio::sync::Notify;
@@ -212,7 +213,10 @@ async fn waits_without_an_owner_are_ignored(locks: &[Locks; 2]) {
             })
             .collect();
         let held = (mutexes[0].lock().await.unwrap(), mutexes[1].lock().await.unwrap());
-        let (one, other) = tokio::join!(mutexes[2].lock_for(ms(1500)), mutexes[3].lock_for(ms(1500)));
+        let (one, other) = tokio::join!(
+            mutexes[2].lock_for(ms(1500)).map(NoneIfBusy::none_if_busy),
+            mutexes[3].lock_for(ms(1500)).map(NoneIfBusy::none_if_busy)
+        );
         assert!(one.unwrap().is_none() && other.unwrap().is_none());
         held.0.unlock().await.unwrap();
         held.1.unlock().await.unwrap();
@@ -234,7 +238,7 @@ async fn owner_that_waits_for_itself_gets_an_error(locks: &[Locks; 2]) {
     let after = clock::now().since(start);
     assert!(after >= Duration::from_secs(1), "checked after {after:?}");
     assert_eq!(store.begun.load(Ordering::SeqCst), 1, "not found by the first check");
-    assert!(mutex.try_lock().await.unwrap().is_none(), "try_lock cannot deadlock");
+    assert!(mutex.try_lock().await.none_if_busy().unwrap().is_none(), "try_lock cannot deadlock");
 }
 
 async fn owner_can_span_processes(locks: &[Locks; 2]) {
@@ -253,7 +257,7 @@ async fn waiter_with_detection_off_is_never_the_victim(locks: &[Locks; 2]) {
     let _y = locks[1].mutex("y").owner(&other).lock().await.unwrap();
     let first = wait_for(&locks[0], "y", &one, ms(20)).await;
     let last = locks[1].mutex("x").owner(&other).deadlock_after(Duration::MAX);
-    assert!(last.lock_for(ms(1500)).await.unwrap().is_none());
+    assert!(last.lock_for(ms(1500)).await.none_if_busy().unwrap().is_none());
     assert!(!first.is_finished(), "only the last to wait can be the victim");
     first.abort();
 }
@@ -428,7 +432,7 @@ impl Churn {
             // Checks run sooner than releases arrive, which exercises the confirming scan. Some waits time
             // out and briefly leave stale queue entries.
             let timeout = if fastrand::u8(..8) == 0 { clock::jitter(ms(200)) + ms(1) } else { Duration::MAX };
-            let got = in_time("the wait ends", mutex.lock_for(timeout)).await;
+            let got = in_time("the wait ends", mutex.lock_for(timeout)).await.none_if_busy();
             match self.record_outcome(&owner, lock, got) {
                 Ok(guard) => guards.push((lock, guard)),
                 // After a timeout, either continue without the lock or release everything.

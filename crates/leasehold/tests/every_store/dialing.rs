@@ -142,7 +142,7 @@ impl Remote {
 }
 
 fn try_lock(locks: &Locks, name: &str) -> Guard {
-    block_on(locks.mutex(name).try_lock()).unwrap().expect("the lock is free")
+    block_on(locks.mutex(name).try_lock()).expect("the lock is free")
 }
 
 fn unlock(guard: Guard) {

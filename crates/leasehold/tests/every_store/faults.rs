@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use leasehold::{ErrorKind, Guard, Locks, Loss, Mode, Mutex, Released, Status, clock};
+use leasehold::{ErrorKind, Guard, Locks, Loss, Mode, Mutex, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::site::{Kind, Server, Site};
 use leasehold_chaos::{WAIT_TIMEOUT, on_every_store, within};
 use pollster::block_on;
@@ -53,7 +53,7 @@ fn time_to_expire(locks: &Locks, ttl: Duration) -> Duration {
 #[track_caller]
 fn lock_eventually(locks: &Locks, mutex: &Mutex, ttl: Duration) -> Guard {
     let mutex = mutex.clone().wait_for_store(true);
-    block_on(mutex.lock_for(time_to_expire(locks, ttl))).unwrap().expect("the lock is free in time")
+    block_on(mutex.lock_for(time_to_expire(locks, ttl))).expect("the lock is free in time")
 }
 
 fn holder_and_waiter_survive_a_server_restart(site: &mut Site, url: &str, _: Duration) {
@@ -141,7 +141,7 @@ fn killed_holder_frees_only_its_permit_when_its_lease_expires(_: &mut Site, url:
     tokens.sort();
     assert_eq!(tokens, [&survivor, &next].map(|guard| Some(guard.fencing_token())));
     assert!(!last.has_ended() && (view.waiters == 1 || !in_order), "{view:?}");
-    assert!(block_on(permit.try_lock()).unwrap().is_none());
+    assert!(block_on(permit.try_lock()).none_if_busy().unwrap().is_none());
     block_on(survivor.extend(ms(600_000))).unwrap();
     unlock(survivor);
     [last.guard(), next].into_iter().for_each(unlock);

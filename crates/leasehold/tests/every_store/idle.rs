@@ -34,8 +34,8 @@ fn first_calls_after_the_idle_timeout_of_a_rented_redis_succeed() {
     }
 
     wait_for_idle_timeout(&server);
-    let direct_guard = direct.try_lock().unwrap().expect("the lock is free");
-    unlock(block_on(unused.mutex("c").try_lock()).unwrap().expect("the lock is free"));
+    let direct_guard = direct.try_lock().expect("the lock is free");
+    unlock(block_on(unused.mutex("c").try_lock()).expect("the lock is free"));
     block_on(guard.extend(TTL)).unwrap();
 
     wait_for_idle_timeout(&server);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use leasehold::admin::Broken;
 use leasehold::store::Mode;
-use leasehold::{ErrorKind, FencingToken, Guard, Locks, Released, Status, clock};
+use leasehold::{ErrorKind, FencingToken, Guard, Locks, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::on_every_store;
 use leasehold_chaos::site::{Kind, Site};
 
@@ -101,7 +101,8 @@ async fn contention(clients: &[Locks]) {
     });
     join_all(tasks).await.into_iter().for_each(Result::unwrap);
     assert!(resource.lock().unwrap().most_inside > 1, "holders never overlapped");
-    let last = clients[0].mutex("mixed").lock_for(leasehold::admin::DEFAULT_TTL / 2).await.unwrap();
+    let last =
+        clients[0].mutex("mixed").lock_for(leasehold::admin::DEFAULT_TTL / 2).await.none_if_busy().unwrap();
     unlock(last.expect("a cancelled claim was left behind")).await;
 }
 
@@ -125,9 +126,9 @@ async fn many_readers(clients: &[Locks], count: usize) {
 
     let last = readers.swap_remove(count / 2);
     join_all(readers.into_iter().map(unlock)).await;
-    assert!(prices.try_write().await.unwrap().is_none());
+    assert!(prices.try_write().await.none_if_busy().unwrap().is_none());
     unlock(last).await;
-    let writer = prices.try_write().await.unwrap().unwrap();
+    let writer = prices.try_write().await.unwrap();
     assert!(Some(writer.fencing_token()) > *tokens.last().unwrap());
     unlock(writer).await;
 }
@@ -145,7 +146,7 @@ async fn one_permit_is_lost(clients: &[Locks]) {
     broken.pass_on().await.unwrap();
     stuck.lost().await;
     let next = resizing.acquire().await.unwrap();
-    assert!(resizing.try_acquire().await.unwrap().is_none());
+    assert!(resizing.try_acquire().await.none_if_busy().unwrap().is_none());
     assert_eq!(stays.status(), Status::Held);
     let handle = stays.hand_over().await.unwrap().to_string().parse().unwrap();
     assert_eq!(clients[2].release(&handle).await.unwrap(), Released::Released);

@@ -5,7 +5,7 @@
 use std::thread;
 use std::time::Duration;
 
-use leasehold::{ErrorKind, Guard, Locks, Loss, Mutex, Released, Status, clock};
+use leasehold::{ErrorKind, Guard, Locks, Loss, Mutex, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually, on_every_store};
 use pollster::block_on;
@@ -55,7 +55,7 @@ fn clients(network: &Proxied) -> (Locks, Mutex, Mutex) {
 /// Locks, asserting that this takes far less time than any lease.
 #[track_caller]
 fn lock_soon(mutex: &Mutex) -> Guard {
-    block_on(mutex.lock_for(WAIT_TIMEOUT)).unwrap().expect("the lock is free in time")
+    block_on(mutex.lock_for(WAIT_TIMEOUT)).expect("the lock is free in time")
 }
 
 #[track_caller]
@@ -113,7 +113,7 @@ fn acquire_cancelled_before_its_reply_leaves_nothing(network: &Proxied) {
     block_on(locks.close());
     assert!(network.is_free());
     // On Consul, this also shows that no lock-delay applies.
-    unlock(block_on(direct.try_lock()).unwrap().expect("the lock is free"));
+    unlock(block_on(direct.try_lock()).expect("the lock is free"));
 }
 
 fn late_acquire_has_no_effect_after_cancellation(network: &Proxied) {
@@ -123,7 +123,7 @@ fn late_acquire_has_no_effect_after_cancellation(network: &Proxied) {
         if is_waiting {
             abandon(mutex.lock(), || late.happened());
         } else {
-            abandon(mutex.try_lock(), || late.happened());
+            abandon(mutex.try_lock().map(NoneIfBusy::none_if_busy), || late.happened());
         }
         // The connection breaks with the request in flight, so the claim is released on a new one.
         late.cut_client();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
-use leasehold::{Locks, Mode, clock};
+use leasehold::{Locks, Mode, NoneIfBusy, clock};
 use leasehold_chaos::on_every_store;
 use leasehold_chaos::site::{Kind, Site};
 
@@ -33,11 +33,11 @@ async fn calls_see_the_releases_before_them(kind: Kind) {
 async fn free_after_drops_and_cancellations(locks: &Locks, rounds: u32) {
     let mutex = locks.mutex("dropped");
     for round in 0..rounds {
-        assert!(mutex.try_lock().await.unwrap().is_some(), "busy after drop {round}");
+        assert!(mutex.try_lock().await.none_if_busy().unwrap().is_some(), "busy after drop {round}");
     }
     for round in 0..20 {
         drop(mutex.lock().now_or_never());
-        assert!(mutex.try_lock().await.unwrap().is_some(), "busy after cancellation {round}");
+        assert!(mutex.try_lock().await.none_if_busy().unwrap().is_some(), "busy after cancellation {round}");
         assert_eq!(locks.show("dropped").await.unwrap().holder, None);
     }
     for mode in
@@ -46,10 +46,13 @@ async fn free_after_drops_and_cancellations(locks: &Locks, rounds: u32) {
         let mutex = locks.mutex(format!("dropped {mode}"));
         for round in 0..20 {
             assert!(
-                mutex.clone().mode(mode).try_lock().await.unwrap().is_some(),
+                mutex.clone().mode(mode).try_lock().await.none_if_busy().unwrap().is_some(),
                 "{mode} is busy in round {round}"
             );
-            assert!(mutex.try_lock().await.unwrap().is_some(), "busy after {mode} in round {round}");
+            assert!(
+                mutex.try_lock().await.none_if_busy().unwrap().is_some(),
+                "busy after {mode} in round {round}"
+            );
         }
     }
 }

@@ -4,8 +4,9 @@
 use std::future::pending;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use leasehold::blocking::block_on;
-use leasehold::clock;
+use leasehold::{NoneIfBusy, clock};
 use leasehold_chaos::site::{Kind, Site};
 use leasehold_chaos::{WAIT_TIMEOUT, on_every_store};
 
@@ -36,7 +37,7 @@ fn dropped_work_leaves_its_lock_to_expire(kind: Kind) {
         block_on(exiting.close());
     }
     let waits = ends.map(|(name, end)| {
-        let waiting = rival.mutex(name).lock_for(ttl * 2 + WAIT_TIMEOUT);
+        let waiting = rival.mutex(name).lock_for(ttl * 2 + WAIT_TIMEOUT).map(NoneIfBusy::none_if_busy);
         async move {
             assert!(waiting.await.unwrap().is_some(), "{name} never expired");
             assert!(clock::now() >= end, "{name} was released");

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use leasehold::{Error, Locks, Mode, MutexSet, clock};
+use leasehold::{Error, Locks, Mode, MutexSet, NoneIfBusy, clock};
 use leasehold_chaos::on_every_store;
 use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::relay::Relay;
@@ -85,8 +85,8 @@ impl Wanted {
     /// Locks, works and unlocks. Returns `false` if the lock stays busy until `limit`.
     async fn take_turn(&self, limit: Duration) -> Result<bool, Error> {
         let guards = match self {
-            Self::One(mutex) => mutex.lock_for(limit).await?.map(|guard| vec![guard]),
-            Self::Set(set) => set.lock_for(limit).await?.map(leasehold::GuardSet::into_guards),
+            Self::One(mutex) => mutex.lock_for(limit).await.none_if_busy()?.map(|guard| vec![guard]),
+            Self::Set(set) => set.lock_for(limit).await.none_if_busy()?.map(leasehold::GuardSet::into_guards),
         };
         let Some(guards) = guards else { return Ok(false) };
         clock::sleep(WORK).await;

@@ -9,7 +9,7 @@ use leasehold::ErrorKind::{self, Invalid, Rejected, Unavailable};
 use leasehold::admin::Query;
 use leasehold::store::Store;
 use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
-use leasehold::{Connector, Locks, Released, Result};
+use leasehold::{Connector, Locks, NoneIfBusy, Released, Result};
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer, Version};
 use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
@@ -21,7 +21,7 @@ fn connect(url: &str, parameters: &str) -> Result<Locks> {
 }
 
 async fn use_lock(locks: &Locks, name: &str) {
-    let guard = locks.mutex(name).lock_for(WAIT_TIMEOUT).await.unwrap().unwrap();
+    let guard = locks.mutex(name).lock_for(WAIT_TIMEOUT).await.unwrap();
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
 }
 
@@ -189,8 +189,8 @@ fn server_with_a_strict_role() -> PostgresServer {
 
 async fn check_role_is_overridden(url: &str) {
     let locks = connect(url, "").unwrap();
-    locks.mutex("slow").try_lock().await.unwrap().unwrap().unlock().await.unwrap();
-    assert_eq!(locks.mutex("bad").try_lock().await.unwrap_err().kind(), Rejected);
+    locks.mutex("slow").try_lock().await.unwrap().unlock().await.unwrap();
+    assert_eq!(locks.mutex("bad").try_lock().await.none_if_busy().unwrap_err().kind(), Rejected);
     let names: Vec<_> = (0..100).map(|number| format!("{number:0200}")).collect();
     join_all(names.iter().map(|name| use_lock(&locks, name))).await;
 }
@@ -239,7 +239,7 @@ fn works_lazily_and_as_a_node_of_a_ring_or_quorum() {
     let proxy = Proxy::start_postgres(server.port());
     proxy.refuse(true);
     let lazy = Connector::new(proxy.url()).connect_lazy().unwrap();
-    assert_eq!(block_on(lazy.mutex("a").try_lock()).unwrap_err().kind(), Unavailable);
+    assert_eq!(block_on(lazy.mutex("a").try_lock()).none_if_busy().unwrap_err().kind(), Unavailable);
     proxy.refuse(false);
     block_on(use_lock(&lazy, "a"));
     drop(lazy);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leasehold::admin::Severity;
-use leasehold::{ErrorKind, Locks, clock};
+use leasehold::{ErrorKind, Locks, NoneIfBusy, clock};
 use leasehold_chaos::servers::{Builder, RedisServer};
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 
@@ -36,7 +36,7 @@ async fn forbidden_scripts_report_the_missing_permission_or_command() {
     ];
     for (command, (server, user), what) in cases {
         let locks = connect(&server, user).await;
-        let error = locks.mutex("a").try_lock().await.unwrap_err();
+        let error = locks.mutex("a").try_lock().await.none_if_busy().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
         let text = error.to_string();
         assert!(text.contains(what) && text.to_lowercase().contains(&format!("'{command}'")), "{text}");
@@ -62,7 +62,10 @@ async fn waiters_poll_when_push_messages_are_unavailable() {
         assert!(!waiters.guarantees().fifo, "{missing}");
         let guard = holders.mutex("a").lock().await.unwrap();
         let before = call_count(&server, "evalsha");
-        let waiter = tokio::spawn(async move { waiters.mutex("a").lock_for(Duration::from_secs(60)).await });
+        let waiter =
+            tokio::spawn(
+                async move { waiters.mutex("a").lock_for(Duration::from_secs(60)).await.none_if_busy() },
+            );
         let server = std::sync::Arc::new(server);
         let asked = server.clone();
         let asks = move || eventually("the waiter polls", || call_count(&asked, "evalsha") >= before + 3);

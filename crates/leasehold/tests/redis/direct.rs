@@ -7,7 +7,7 @@ use std::task::{Context, Waker};
 
 use futures_util::FutureExt as _;
 use leasehold::store::{Acquired, Held, Store, Woken};
-use leasehold::{ErrorKind, Locks, Released, blocking, clock};
+use leasehold::{ErrorKind, Locks, NoneIfBusy, Released, blocking, clock};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::sentinel::Deployment;
@@ -94,7 +94,7 @@ fn direct_calls_do_not_need_the_stores_runtime() {
     callers.block_on(cycle(&locks, "a"));
     // Once it has shut down, nothing could renew a grant.
     drop(stores);
-    assert!(callers.block_on(locks.mutex("a").try_lock()).is_err());
+    assert!(callers.block_on(locks.mutex("a").try_lock()).none_if_busy().is_err());
     assert!(!has_key(&server, "a"));
 }
 
@@ -167,7 +167,7 @@ fn blocking_call_keeps_its_deadline_while_the_server_is_frozen() {
     let mutex = mutex.ttl(ms(3_600_000));
     until_direct(&server, || mutex.run(|_| ()).unwrap());
     server.pause();
-    let call = std::thread::spawn(move || mutex.lock_for(ms(50)));
+    let call = std::thread::spawn(move || mutex.lock_for(ms(50)).none_if_busy());
     eventually("the call gives up", || call.is_finished());
     assert_eq!(call.join().unwrap().unwrap_err().kind(), ErrorKind::Unknown);
 }
@@ -211,7 +211,7 @@ fn reply_to_a_dropped_or_timed_out_call_never_reaches_the_next_one() {
             runtime.block_on(cycle(&locks, "a"));
         }
         eventually("the lock is released", || tombstones(&server) == 1);
-        assert!(runtime.block_on(locks.mutex("busy").try_lock()).unwrap().is_none());
+        assert!(runtime.block_on(locks.mutex("busy").try_lock()).none_if_busy().unwrap().is_none());
         let used = |name| proxy.commands().into_iter().find(acquires(name)).unwrap().connection;
         assert_ne!(used("a"), used("busy"));
     }
@@ -302,7 +302,7 @@ fn socket_that_reaches_another_server_is_not_used() {
 fn grant_that_outlives_the_command_connection_is_confirmed_on_the_next_one() {
     let (server, proxy, locks, runtime) = service("?timeout=10s");
     let (mutex, reply) = (locks.mutex("a"), proxy.inject(Fault::HoldReply, acquires("a")));
-    let locking = runtime.spawn(async move { mutex.try_lock().await });
+    let locking = runtime.spawn(async move { mutex.try_lock().await.none_if_busy() });
     reply.wait();
     let _cut = proxy.inject(Fault::CutBeforeRequest, acquires("b"));
     block_on(cycle(&locks, "b"));

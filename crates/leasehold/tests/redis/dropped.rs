@@ -3,8 +3,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Waker};
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
-use leasehold::{Locks, Mode};
+use leasehold::{Locks, Mode, NoneIfBusy};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::RedisServer;
@@ -25,7 +26,9 @@ fn claim_follows_the_release_on_its_socket_before_the_reply() {
     server.pause();
     drop(first);
     // This load would send any other claim to the command connection.
-    let mut others = Box::pin(join_all((0..20).map(|number| locks.mutex(format!("n{number}")).try_lock())));
+    let mut others = Box::pin(join_all(
+        (0..20).map(|number| locks.mutex(format!("n{number}")).try_lock().map(NoneIfBusy::none_if_busy)),
+    ));
     let mut second = Box::pin(locks.mutex("a").lock());
     let cx = &mut Context::from_waker(Waker::noop());
     assert!(others.as_mut().poll(cx).is_pending() && second.as_mut().poll(cx).is_pending());
@@ -105,7 +108,7 @@ fn release_is_sent_again_if_the_server_has_lost_the_script() {
         let guard = locks.mutex("a").lock().await.unwrap();
         server.cli(&["SCRIPT", "FLUSH"]);
         drop(guard);
-        assert!(locks.mutex("a").try_lock().await.unwrap().is_some());
+        assert!(locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some());
     });
 }
 

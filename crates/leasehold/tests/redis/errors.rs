@@ -7,7 +7,7 @@ use leasehold::admin::{Finding, Query, Severity};
 use leasehold::clock;
 use leasehold::store::{Acquired, Grant, Held, Renewal, Store, Woken};
 use leasehold::stores::redis::{FENCED_SET, RedisConfig, RedisStore};
-use leasehold::{Error, ErrorKind};
+use leasehold::{Error, ErrorKind, NoneIfBusy};
 use leasehold::{FencingToken, Released};
 use pollster::block_on;
 
@@ -613,7 +613,9 @@ fn waiters_poll_without_the_permission_to_publish() {
         let (one, other) = (leasehold::connect(&url).await.unwrap(), leasehold::connect(&url).await.unwrap());
         assert!(!one.guarantees().fifo);
         let held = one.mutex("a").lock().await.unwrap();
-        let waiter = std::thread::spawn(move || block_on(other.mutex("a").lock_for(Duration::from_secs(20))));
+        let waiter = std::thread::spawn(move || {
+            block_on(other.mutex("a").lock_for(Duration::from_secs(20))).none_if_busy()
+        });
         assert!(one.diagnose().await.iter().any(|finding| finding.found.contains("PUBLISH")));
         held.unlock().await.unwrap();
         let guard = waiter.join().unwrap().unwrap().expect("the lock is free");

@@ -2,7 +2,7 @@
 
 use leasehold::admin::Broken;
 use leasehold::stores::grace::{Period, Verdict, reclaim};
-use leasehold::{Connector, ErrorKind, Guard, Locks, Mode, Status};
+use leasehold::{Connector, ErrorKind, Guard, Locks, Mode, NoneIfBusy, Status};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
@@ -40,7 +40,7 @@ fn is_renewed(guard: &Guard) -> bool {
 
 fn assert_in_grace(locks: &Locks, name: &str) {
     eventually("the store replies", || {
-        block_on(locks.mutex(name).try_lock()).unwrap_err().grace_left().is_some()
+        block_on(locks.mutex(name).try_lock()).none_if_busy().unwrap_err().grace_left().is_some()
     });
 }
 
@@ -216,7 +216,7 @@ fn default_ttl_fits_the_grace_only_while_it_is_renewed() {
         assert!(guard.remaining() <= grace);
         assert!(block_on(guard.hand_over()).is_err_and(is_refusal));
         for refused in [mutex.clone().renew(false), mutex.clone().ttl(leasehold::admin::DEFAULT_TTL)] {
-            assert!(block_on(refused.try_lock()).is_err_and(is_refusal));
+            assert!(block_on(refused.try_lock()).none_if_busy().is_err_and(is_refusal));
         }
         let handle = block_on(lock_soon(&mutex.clone().beyond_grace(true)).hand_over()).unwrap();
         assert!(ms(server.cli(&["PTTL", "x"]).parse().unwrap()) > grace);
@@ -295,8 +295,10 @@ fn grants_hand_offs_and_renewals_need_the_replicas() {
     }
     let guard = hold(&locks, "x", Mode::Exclusive);
     replica.kill9();
-    let refused =
-        [block_on(guard.extend(HOUR)).unwrap_err(), block_on(rival.mutex("y").try_lock()).unwrap_err()];
+    let refused = [
+        block_on(guard.extend(HOUR)).unwrap_err(),
+        block_on(rival.mutex("y").try_lock()).none_if_busy().unwrap_err(),
+    ];
     for error in refused {
         assert!(error.is_transient() && error.to_string().contains("only 0 of 1"), "{error}");
     }

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::thread;
 
 use leasehold::admin::{Finding, Severity, diagnose};
-use leasehold::{ErrorKind, Mode};
+use leasehold::{ErrorKind, Mode, NoneIfBusy};
 use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::resp;
 use leasehold_chaos::servers::RedisServer;
@@ -94,7 +94,7 @@ fn error_names_time_where_scripts_may_not_call_it() {
     let forbidden = restricting(&server, |_| "return name == 'TIME' and 'ERR not allowed from script'");
     let renamed = RedisServer::builder().args(["--rename-command", "TIME", ""]).start();
     for url in [forbidden, renamed.url()] {
-        let error = block_on(connect(&url).mutex("a").try_lock()).unwrap_err();
+        let error = block_on(connect(&url).mutex("a").try_lock()).none_if_busy().unwrap_err();
         assert!(error.kind() == ErrorKind::Rejected && error.to_string().contains("call TIME"), "{error}");
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use leasehold::admin::{Finding, Severity, diagnose};
-use leasehold::{Released, blocking};
+use leasehold::{NoneIfBusy, Released, blocking};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use leasehold_chaos::sentinel::{Deployment, Layout};
@@ -55,7 +55,7 @@ fn advice_without_a_prefix_covers_the_users_own_names() {
     let (advice, rule) = only(&findings, "allowed names").meaning.split_once(": run ").unwrap();
     assert!(advice.contains("your own lock names"), "{advice}");
     server.cli(&rule.split(' ').collect::<Vec<_>>());
-    assert!(blocking::connect(&url).unwrap().mutex("report").try_lock().unwrap().is_some());
+    assert!(blocking::connect(&url).unwrap().mutex("report").try_lock().none_if_busy().unwrap().is_some());
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn sentinels_that_agree_are_named_together_and_a_failover_is_logged() {
     let old = deployment.master();
     deployment.servers[old].kill9();
     deployment.promoted(old);
-    eventually("the new master serves", || locks.mutex("a").try_lock().is_ok());
+    eventually("the new master serves", || locks.mutex("a").try_lock().none_if_busy().is_ok());
     assert!(logged("INFO the master has changed") > 0);
 }
 
@@ -130,7 +130,7 @@ fn dead_shard_of_a_cluster_is_one_outage() {
     let [dead, alive] = [0, 1].map(|master| locks.mutex(cluster.name_at(master, "a")));
     cluster.nodes[0].kill9();
     for _ in 0..10 {
-        dead.try_lock().unwrap_err();
+        dead.try_lock().none_if_busy().unwrap_err();
         alive.lock().unwrap().unlock().unwrap();
     }
     assert_eq!([logged("store unavailable"), logged("available again")], [1, 0]);
@@ -154,7 +154,7 @@ fn grace_and_reconnections_are_no_outage_and_info_is_not_needed() {
     eventually("the look-up ends", || logged("no break is recorded") == 1);
     let graced = blocking::connect(&format!("{}?grace=10m", server.url())).unwrap();
     for _ in 0..3 {
-        assert!(graced.mutex("b").try_lock().unwrap_err().grace_left().is_some());
+        assert!(graced.mutex("b").try_lock().none_if_busy().unwrap_err().grace_left().is_some());
     }
     assert_eq!([logged("available"), logged("evict"), logged("NOPERM")], [0; 3]);
 }

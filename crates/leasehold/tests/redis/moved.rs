@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use leasehold::{ErrorKind, Guard, Locks, Status, clock};
+use leasehold::{ErrorKind, Guard, Locks, NoneIfBusy, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
@@ -36,7 +36,7 @@ fn lock_quietly(locks: &Locks, name: &str) {
     let has_reported = Arc::new(AtomicBool::new(false));
     let reported = has_reported.clone();
     let mutex = locks.mutex(name).on_outage(move |_| reported.store(true, Ordering::Relaxed));
-    unlock(in_time("the attempt ends", mutex.try_lock()).unwrap().expect("the lock is free"));
+    unlock(in_time("the attempt ends", mutex.try_lock()).expect("the lock is free"));
     assert!(!has_reported.load(Ordering::Relaxed));
 }
 
@@ -65,13 +65,15 @@ fn old_master_is_refused_until_its_successor_is_gone() {
     eventually("the old master is marked", || old.cli(&["GET", &mark_key(&address)]) == master_id(&old));
     address.set_upstream(old.port());
     let late = connect(&address.url());
-    let error = block_on(late.mutex("free").try_lock()).unwrap_err();
+    let error = block_on(late.mutex("free").try_lock()).none_if_busy().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(["stop or demote", &master_id(&old)].iter().all(|it| error.to_string().contains(it)), "{error}");
     // Another application, whose address has not moved, may go on with the old master.
     lock_quietly(&connect(&old.url()), "free");
     new.kill9();
-    eventually("the mark lapses", || matches!(block_on(late.mutex("free").try_lock()), Ok(Some(_))));
+    eventually("the mark lapses", || {
+        matches!(block_on(late.mutex("free").try_lock()).none_if_busy(), Ok(Some(_)))
+    });
 }
 
 #[test]
@@ -99,7 +101,7 @@ fn idle_client_sends_nothing_and_follows_the_address_when_it_wakes() {
     block_on(clock::sleep(IDLE));
     assert_eq!(address.commands(), []);
     eventually("the client uses the successor", || {
-        let Ok(Some(guard)) = block_on(idle.mutex("a").try_lock()) else { return false };
+        let Ok(Some(guard)) = block_on(idle.mutex("a").try_lock()).none_if_busy() else { return false };
         let is_on_successor = has_key(&new, "a");
         drop(block_on(guard.unlock()));
         is_on_successor
@@ -139,7 +141,7 @@ fn wait_for_a_scout_that_hangs_counts_towards_no_limit() {
     let known = address.accepted();
     let hang = address.inject(Fault::HoldRequest, move |command| command.connection > known);
     let began = clock::now();
-    let guard = in_time("the call ends", idle.mutex("a").lock_for(ms(200)));
+    let guard = in_time("the call ends", idle.mutex("a").lock_for(ms(200))).none_if_busy();
     unlock(guard.unwrap().expect("the lock is free"));
     hang.wait();
     assert!(clock::now().since(began) >= ms(250), "the claim did not wait for the scout");

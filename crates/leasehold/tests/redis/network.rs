@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-use leasehold::{ErrorKind, Loss, Released, Retry, Status, clock};
+use leasehold::{ErrorKind, Loss, NoneIfBusy, Released, Retry, Status, clock};
 use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::{eventually, servers::RedisServer};
 use pollster::block_on;
@@ -29,7 +29,7 @@ fn lock_and_unlock_take_two_commands_and_two_round_trips() {
     // A failed `try_lock` and a dropped guard also cost one command each.
     proxy.forget();
     let guard = lock(&mutex);
-    assert!(block_on(mutex.try_lock()).unwrap().is_none());
+    assert!(block_on(mutex.try_lock()).none_if_busy().unwrap().is_none());
     drop(guard);
     block_on(locks.close());
     assert_eq!((proxy.count(acquires("a")), proxy.count(releases("a")), proxy.commands().len()), (2, 1, 3));
@@ -120,7 +120,7 @@ fn refused_connection_fails_new_claims_but_not_waiters() {
     eventually("the connection is cut", || proxy.open_connections() == 0);
     // A request sent just as the connection was cut fails as `Unknown` instead.
     eventually("the store notices the disconnect", || {
-        block_on(mutex.try_lock()).unwrap_err().kind() == ErrorKind::Unavailable
+        block_on(mutex.try_lock()).none_if_busy().unwrap_err().kind() == ErrorKind::Unavailable
     });
     block_on(holder.unlock()).unwrap();
     proxy.refuse(false);

@@ -3,7 +3,7 @@
 use std::thread;
 
 use leasehold::store::Name;
-use leasehold::{ErrorKind, FencingToken, Locks, Loss, Released, Retry, Status, clock};
+use leasehold::{ErrorKind, FencingToken, Locks, Loss, NoneIfBusy, Released, Retry, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::servers::RedisServer;
@@ -196,13 +196,16 @@ fn demoted_master_triggers_rate_limited_reconnects() {
     old.cli(&["REPLICAOF", "127.0.0.1", &next.port().to_string()]);
     let (before, started) = (proxy.accepted(), clock::now());
     for _ in 0..100 {
-        assert!(block_on(locks.mutex("a").try_lock()).is_err(), "the address still points to the old master");
+        assert!(
+            block_on(locks.mutex("a").try_lock()).none_if_busy().is_err(),
+            "the address still points to the old master"
+        );
     }
     let (dials, seconds) = (proxy.accepted() - before, clock::now().since(started).as_secs());
     assert!(dials <= seconds + 1, "{dials} reconnects in {seconds} s");
     proxy.set_upstream(next.port());
     eventually("the new master grants the lock", || {
-        matches!(block_on(locks.mutex("a").try_lock()), Ok(Some(_)))
+        matches!(block_on(locks.mutex("a").try_lock()).none_if_busy(), Ok(Some(_)))
     });
 }
 
@@ -262,11 +265,11 @@ fn foreign_keys_are_never_modified() {
     server.cli(&["SET", "foreign", "d2f3a1\u{1b}[31m", "PX", "4000"]);
     let holder = block_on(locks.show("foreign")).unwrap().holder.unwrap();
     assert!(holder.foreign.unwrap().starts_with("d2f3a1\\u{1b}"));
-    assert!(block_on(locks.mutex("foreign").try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("foreign").try_lock()).none_if_busy().unwrap().is_none());
     unlock(lock_soon(&locks.mutex("foreign")));
     // Some libraries write keys without an expiry. Such a lock is never taken over.
     server.cli(&["SET", "endless", "1"]);
-    assert!(block_on(locks.mutex("endless").lock_for(ms(100))).unwrap().is_none());
+    assert!(block_on(locks.mutex("endless").lock_for(ms(100))).none_if_busy().unwrap().is_none());
     assert_eq!(server.cli(&["GET", "endless"]), "1");
 }
 
@@ -340,9 +343,13 @@ fn look_alike_names_are_different_locks() {
         b"[a]",
     ];
     let guards: Vec<_> =
-        names.iter().map(|name| block_on(locks.mutex(name).try_lock()).unwrap().expect("free")).collect();
+        names.iter().map(|name| block_on(locks.mutex(name).try_lock()).expect("free")).collect();
     for name in names {
-        assert!(block_on(locks.mutex(name).try_lock()).unwrap().is_none(), "{}", Name::new(name).unwrap());
+        assert!(
+            block_on(locks.mutex(name).try_lock()).none_if_busy().unwrap().is_none(),
+            "{}",
+            Name::new(name).unwrap()
+        );
     }
     for guard in guards {
         unlock(guard);
@@ -414,7 +421,10 @@ fn waiter_survives_temporarily_rejected_writes() {
         refuse(&server, true);
         let errors = || server.cli(&["INFO", "errorstats"]).matches(&format!("errorstat_{what}:")).count();
         eventually("a refresh is rejected", || errors() == 1);
-        assert!(block_on(connect(&server.url()).mutex("b").try_lock()).unwrap_err().is_transient(), "{what}");
+        assert!(
+            block_on(connect(&server.url()).mutex("b").try_lock()).none_if_busy().unwrap_err().is_transient(),
+            "{what}"
+        );
         refuse(&server, false);
         assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released, "{what}");
         assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released, "{what}");

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use leasehold::{Locks, clock};
+use leasehold::{Locks, NoneIfBusy, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 
@@ -119,7 +119,7 @@ async fn assert_mutually_busy(peer: &dyn Fn() -> Command, prefix: &str) {
 
     assert!(takes(peer(), &server, "shared"), "the peer takes the released lock");
     assert!(
-        locks.mutex("shared").try_lock().await.unwrap().is_none(),
+        locks.mutex("shared").try_lock().await.none_if_busy().unwrap().is_none(),
         "Leasehold took a lock held by the peer"
     );
     let holder = locks.show("shared").await.unwrap().holder.unwrap();

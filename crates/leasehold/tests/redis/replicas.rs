@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::thread;
 
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{Error, ErrorKind, Locks, Mutex, Released, Status, clock};
+use leasehold::{Error, ErrorKind, Locks, Mutex, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::{NEWER, RedisServer, default_program};
@@ -218,7 +218,10 @@ fn stores_without_replicas_reject_the_option_and_release_the_lock() {
             let error = lock_error(&mutex);
             assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
         }
-        assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_some(), "the lock is released");
+        assert!(
+            block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_some(),
+            "the lock is released"
+        );
         for mutex in [locks.mutex("a").replicas(0, ms(100)), locks.mutex("a").replicas(1, ms(0))] {
             assert_eq!(lock_error(&mutex).kind(), ErrorKind::Invalid);
         }

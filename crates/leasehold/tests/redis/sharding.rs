@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use leasehold::admin::{Query, Severity};
 use leasehold::store::{Acquired, Claim, Held, Renewal, Store};
-use leasehold::{ErrorKind, Mode, Released};
+use leasehold::{ErrorKind, Mode, NoneIfBusy, Released};
 use leasehold_chaos::default_grace::RECORD;
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Proxy};
@@ -110,7 +110,10 @@ fn proxies_can_be_the_nodes_of_a_quorum_or_ring() {
         block_on(async {
             let guards = join_all(names.iter().map(|name| ours.mutex(name).ttl(HOUR).lock())).await;
             for name in &names {
-                assert!(theirs.mutex(name).try_lock().await.unwrap().is_none(), "{name} has two holders");
+                assert!(
+                    theirs.mutex(name).try_lock().await.none_if_busy().unwrap().is_none(),
+                    "{name} has two holders"
+                );
             }
             for released in join_all(guards.into_iter().map(|guard| guard.unwrap().unlock())).await {
                 assert_eq!(released.unwrap(), Released::Released);

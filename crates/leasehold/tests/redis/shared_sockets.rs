@@ -3,8 +3,9 @@
 use std::pin::Pin;
 use std::task::{Context, Waker};
 
+use futures_util::FutureExt;
 use futures_util::future::{join_all, poll_immediate};
-use leasehold::{ErrorKind, Guard, Locks, Mutex, Result};
+use leasehold::{ErrorKind, Guard, Locks, Mutex, NoneIfBusy, Result};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::servers::RedisServer;
@@ -18,7 +19,9 @@ const CALLS: usize = 8;
 
 /// Tries the locks `n0`, `n1` and so on. The server answers none before all have begun.
 async fn try_all(server: &RedisServer, locks: &Locks) -> Vec<Result<Option<Guard>>> {
-    let mut all = join_all((0..CALLS).map(async |number| locks.mutex(format!("n{number}")).try_lock().await));
+    let mut all = join_all(
+        (0..CALLS).map(async |number| locks.mutex(format!("n{number}")).try_lock().await.none_if_busy()),
+    );
     server.pause();
     assert!(poll_immediate(&mut all).await.is_none());
     server.resume();
@@ -52,7 +55,10 @@ fn caller_that_is_dropped_or_not_polled_does_not_hold_up_the_others() {
         server.cli(&["SET", "busy", "other"]);
         let (_entered, reply) = (runtime.enter(), proxy.inject(Fault::HoldReply, acquires("a")));
         let [first, second] = ["a", "busy"].map(|name| locks.mutex(name));
-        let (mut first, mut second) = (Box::pin(first.try_lock()), Box::pin(second.try_lock()));
+        let (mut first, mut second) = (
+            Box::pin(first.try_lock().map(NoneIfBusy::none_if_busy)),
+            Box::pin(second.try_lock().map(NoneIfBusy::none_if_busy)),
+        );
         let cx = &mut Context::from_waker(Waker::noop());
         assert!(first.as_mut().poll(cx).is_pending() && second.as_mut().poll(cx).is_pending());
         reply.wait();
@@ -71,7 +77,10 @@ fn caller_that_is_dropped_or_not_polled_does_not_hold_up_the_others() {
 fn busy_runtime_does_not_share_its_socket_with_another() {
     let (_server, proxy, locks, _runtime) = service("?timeout=10m");
     let (busy, other, mutex) = (current_thread(), current_thread(), locks.mutex("a"));
-    let (mut first, reply) = (Box::pin(mutex.try_lock()), proxy.inject(Fault::HoldReply, acquires("a")));
+    let (mut first, reply) = (
+        Box::pin(mutex.try_lock().map(NoneIfBusy::none_if_busy)),
+        proxy.inject(Fault::HoldReply, acquires("a")),
+    );
     assert!(busy.block_on(poll_immediate(&mut first)).is_none());
     reply.wait();
     reply.release();
@@ -128,7 +137,10 @@ fn large_claims_do_not_fill_the_send_buffer_of_a_frozen_server() {
     let (server, proxy, locks, runtime) = service("?timeout=10m");
     let mutex = |number| locks.mutex(format!("n{number}")).label(format!("{number:3000}"));
     let mutexes: Vec<_> = (0..40).map(mutex).collect();
-    let (_entered, mut all) = (runtime.enter(), Box::pin(join_all(mutexes.iter().map(Mutex::try_lock))));
+    let (_entered, mut all) = (
+        runtime.enter(),
+        Box::pin(join_all(mutexes.iter().map(|mutex| mutex.try_lock().map(NoneIfBusy::none_if_busy)))),
+    );
     server.pause();
     assert!(all.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     server.resume();

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use leasehold::clock;
+use leasehold::{NoneIfBusy, clock};
 use leasehold_chaos::sentinel::{Deployment, Layout};
 use pollster::block_on;
 
@@ -28,7 +28,12 @@ fn planned_failover_under_load_keeps_every_holder() {
             let mut taken = Vec::new();
             // The bound ends this thread if the failover panics.
             for number in (0..10_000).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-                taken.extend(block_on(locks.mutex(format!("n{number}")).ttl(HOUR).try_lock()).ok().flatten());
+                taken.extend(
+                    block_on(locks.mutex(format!("n{number}")).ttl(HOUR).try_lock())
+                        .none_if_busy()
+                        .ok()
+                        .flatten(),
+                );
                 block_on(clock::sleep(ms(20)));
             }
             taken

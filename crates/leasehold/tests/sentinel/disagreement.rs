@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
-use leasehold::{Error, ErrorKind, Guard, Locks, Status};
+use leasehold::{Error, ErrorKind, Guard, Locks, NoneIfBusy, Status};
 use leasehold_chaos::sentinel::{Deployment, Layout, url_via};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{eventually, within};
@@ -20,7 +20,7 @@ fn locks_at(locks: &Locks, server: &RedisServer) -> bool {
     // A new name each time, because a switch before the release leaves the key on the former master.
     let name = format!("probe-{}", leasehold::clock::claim_id());
     let mutex = locks.mutex(&name).ttl(ms(2_000));
-    match block_on(mutex.try_lock()) {
+    match block_on(mutex.try_lock()).none_if_busy() {
         Ok(Some(guard)) => {
             let there = has_key(server, &name);
             let _ = block_on(guard.unlock());
@@ -82,7 +82,8 @@ fn majority_eventually_overrides_a_leftover_higher_epoch() {
         master.cli(&["CLIENT", "KILL", "TYPE", "normal"]);
         master.cli(&["CLIENT", "KILL", "TYPE", "pubsub"]);
         eventually("locking works again", || {
-            let outcome: Result<_, Error> = block_on(locks.mutex("b").ttl(ms(60_000)).try_lock());
+            let outcome: Result<_, Error> =
+                block_on(locks.mutex("b").ttl(ms(60_000)).try_lock()).none_if_busy();
             outcome.is_ok_and(|guard| {
                 let guard = guard.expect("the lock is free");
                 assert!(has_key(master, "b"), "the lock is on the majority's master");
@@ -121,7 +122,7 @@ fn holder_is_notified_when_another_request_finds_the_master_demoted() {
     let guard = long_hold(&locks, "a");
     assert_eq!(master.cli(&["REPLICAOF", "127.0.0.1", &other.port().to_string()]), "OK");
     assert_eq!(guard.status(), Status::Held, "no request has been sent since");
-    let error = block_on(locks.mutex("b").try_lock()).expect_err("the server rejects writes");
+    let error = block_on(locks.mutex("b").try_lock()).none_if_busy().expect_err("the server rejects writes");
     assert!(error.is_transient(), "{error}");
     eventually("the holder is notified", || guard.status() != Status::Held);
 }

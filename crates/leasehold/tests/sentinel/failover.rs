@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use leasehold::admin::Severity;
-use leasehold::{Error, ErrorKind, Guard, Locks, Loss, Released, Status, clock};
+use leasehold::{Error, ErrorKind, Guard, Locks, Loss, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::sentinel::{Deployment, Layout, MASTER, url_via};
 use leasehold_chaos::servers::{RedisServer, free_port};
@@ -38,7 +38,7 @@ fn wait_until_confirmed(guard: &Guard, before: clock::Instant, since: Instant) -
 fn cycle(locks: &Locks, name: &str) -> (u64, Instant) {
     let deadline = now() + leasehold_chaos::WAIT_TIMEOUT;
     loop {
-        match block_on(locks.mutex(name).lock_for(ms(5_000))) {
+        match block_on(locks.mutex(name).lock_for(ms(5_000))).none_if_busy() {
             Ok(Some(guard)) => {
                 let (token, when) = (guard.fencing_token().get(), now());
                 let _ = block_on(guard.unlock());
@@ -64,7 +64,7 @@ fn replicated_lock_survives_a_master_crash() {
     let before = guard.valid_until();
     let (new, promoted) = deployment.promoted(old);
     wait_until_confirmed(&guard, before, promoted);
-    assert!(block_on(others.mutex("a").try_lock()).unwrap().is_none());
+    assert!(block_on(others.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
     assert_eq!(deployment.servers[new].cli(&["EXISTS", "a"]), "1");
     // The old master restarts empty and briefly acts as a master. No client may use it.
     deployment.revive(old);
@@ -425,7 +425,7 @@ fn lack_of_replicas_is_blamed_neither_on_a_failover_nor_on_permissions() {
         leasehold_chaos::servers::RedisServer::builder().args(["--min-replicas-to-write", "1"]).start();
     let sentinel = Layout::default().down_after_ms(60_000).watching(master.port());
     let url = format!("redis+sentinel://127.0.0.1:{}/{MASTER}?timeout=30s", sentinel.port());
-    let error = block_on(connect(&url).mutex("a").try_lock()).unwrap_err();
+    let error = block_on(connect(&url).mutex("a").try_lock()).none_if_busy().unwrap_err();
     assert!(error.to_string().contains("min-replicas-to-write"), "{error}");
     let findings = block_on(leasehold::admin::diagnose(&url));
     let rights: Vec<_> = findings.iter().filter(|finding| finding.check == "rights").collect();

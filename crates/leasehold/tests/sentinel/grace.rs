@@ -1,6 +1,6 @@
 //! The options `grace` and `replicas` in a failover whose old master keeps running.
 
-use leasehold::Mode;
+use leasehold::{Mode, NoneIfBusy};
 use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually, within};
 use pollster::block_on;
@@ -26,7 +26,7 @@ fn every_mode_is_reclaimed_once_the_new_master_has_its_replicas() {
     }
     deployment.settle();
     eventually("the rival reaches the new master", || {
-        block_on(rival.mutex("free").try_lock()).unwrap_err().grace_left().is_some()
+        block_on(rival.mutex("free").try_lock()).none_if_busy().unwrap_err().grace_left().is_some()
     });
     master.end_grace(HOUR);
     for (name, guard) in holds {

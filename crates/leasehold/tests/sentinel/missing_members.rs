@@ -1,7 +1,7 @@
 //! Replicas and sentinels that are gone. `clusters::partitions` has the real partitions.
 
-use leasehold::ErrorKind;
 use leasehold::admin::{Severity, diagnose};
+use leasehold::{ErrorKind, NoneIfBusy};
 use leasehold_chaos::eventually;
 use leasehold_chaos::sentinel::{Deployment, Layout, MASTER};
 use pollster::block_on;
@@ -38,7 +38,11 @@ fn scale_down_stops_locks_until_the_advice_is_followed() {
     let locks = connect(&url);
     let mut refusal = None;
     eventually("the master counts as cut off", || {
-        refusal = Some(block_on(locks.mutex("a").try_lock()).expect_err("the master may have been replaced"));
+        refusal = Some(
+            block_on(locks.mutex("a").try_lock())
+                .none_if_busy()
+                .expect_err("the master may have been replaced"),
+        );
         refusal
             .as_ref()
             .is_some_and(|error| error.kind() == ErrorKind::Unavailable && error.advice().is_some())

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use leasehold::{Guard, Locks, Released, Status, clock};
+use leasehold::{Guard, Locks, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
@@ -72,7 +72,7 @@ fn promoted(deployment: &mut Deployment) -> (usize, Instant) {
 /// Takes the lock, retrying transient errors, and asserts that this succeeds long before a lease could expire.
 fn served_soon(locks: &Locks, name: &str, since: Instant) -> Guard {
     loop {
-        match block_on(locks.mutex(name).ttl(ms(TTL)).lock_for(ms(500))) {
+        match block_on(locks.mutex(name).ttl(ms(TTL)).lock_for(ms(500))).none_if_busy() {
             Ok(Some(guard)) => {
                 println!("served {:?} after the promotion", now() - since);
                 return guard;

@@ -12,7 +12,7 @@ use leasehold::admin::{Finding, Query, Severity};
 use leasehold::clock;
 use leasehold::store::{Acquired, Binding, Name, Store};
 use leasehold::stores::sqlite::{Options, SqliteStore, default_path};
-use leasehold::{Error, ErrorKind};
+use leasehold::{Error, ErrorKind, NoneIfBusy};
 use pollster::block_on;
 
 use crate::common::{beside, claim, execute, has_waiter, is_busy, open, take, temp_path, until};
@@ -225,7 +225,7 @@ fn file_named_with_a_carriage_return_keeps_its_locks_when_renamed() {
     assert!(error.contains("stop them all and rename the file") && !error.contains('%'), "{error}");
     fs::rename(&old, &path).unwrap();
     let locks = block_on(leasehold::connect(&format!("sqlite:{}", path.display()))).unwrap();
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none(), "it is held");
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none(), "it is held");
 }
 
 #[test]
@@ -325,7 +325,7 @@ fn try_lock_times_out_at_a_blocked_gate() {
     // Like a process that is stopped in mid-transaction.
     let gate = fs::File::open(beside(&path, "-gate")).unwrap();
     gate.lock().unwrap();
-    let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
+    let error = block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap_err();
     // The request never started.
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.to_string().contains("gate"), "{error}");

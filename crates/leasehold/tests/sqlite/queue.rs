@@ -10,7 +10,7 @@ use leasehold::admin::{LockView, Query};
 use leasehold::clock;
 use leasehold::store::{Acquired, Claim, Grant, HAND_OFF_TTL, Held, Name, Renewal, Store, Ticket, Woken};
 use leasehold::stores::sqlite::SqliteStore;
-use leasehold::{Locks, Released, Status};
+use leasehold::{Locks, NoneIfBusy, Released, Status};
 use pollster::block_on;
 use rustix::process::Signal;
 
@@ -398,7 +398,7 @@ async fn a_thousand_waiters_cancelled_at_once_leave_nothing() {
     let (_directory, path) = temp_path();
     let store = Arc::new(open(&path));
     let locks = Locks::over(store.clone()).unwrap();
-    let guard = locks.mutex("a").try_lock().await.unwrap().unwrap();
+    let guard = locks.mutex("a").try_lock().await.unwrap();
     let until = async |sql: &str, wanted: i64| {
         let start = clock::now();
         while count(&path, sql) != wanted {
@@ -421,7 +421,7 @@ async fn a_thousand_waiters_cancelled_at_once_leave_nothing() {
     until("SELECT count(*) FROM queue", 0).await;
     assert_eq!(guard.status(), Status::Held);
     guard.unlock().await.unwrap();
-    assert!(locks.mutex("a").try_lock().await.unwrap().is_some());
+    assert!(locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some());
     drop((locks, store));
     until("SELECT count(*) FROM waiting", 0).await;
 }

@@ -13,7 +13,7 @@ use leasehold::admin::{Holder, LockView, MAX_RECORD_BYTES, Query, Record};
 use leasehold::clock;
 use leasehold::store::{Acquired, Binding, Claim, Fencing, Grant, Held, Name, Renewal, Store};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{FencingToken, Released};
+use leasehold::{FencingToken, NoneIfBusy, Released};
 use pollster::block_on;
 
 use crate::common::{LONG, execute, open, temp_path, until};
@@ -503,7 +503,7 @@ async fn blocking_api_in_a_task_outlasts_its_budget() {
         let locks = leasehold::blocking::connect(&format!("sqlite:{}", path.display())).unwrap();
         let mutex = locks.mutex("a").label("budget");
         for nth in 0..ABOVE_COOP_BUDGET {
-            let guard = mutex.try_lock().unwrap_or_else(|error| panic!("{nth}: {error}"));
+            let guard = mutex.try_lock().none_if_busy().unwrap_or_else(|error| panic!("{nth}: {error}"));
             assert_eq!(guard.unwrap().unlock().unwrap(), Released::Released, "{nth}");
         }
     });

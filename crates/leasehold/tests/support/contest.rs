@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leasehold::{Status, clock};
+use leasehold::{NoneIfBusy, Status, clock};
 use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
 use leasehold_chaos::eventually;
 use pollster::block_on;
@@ -36,7 +36,8 @@ impl Contest {
                 let mutex = locks.mutex(name).ttl(ttl);
                 while !over.load(Ordering::Acquire) {
                     // Avoid spinning during an outage.
-                    let Ok(Some(guard)) = block_on(mutex.lock_for(Duration::from_secs(1))) else {
+                    let Ok(Some(guard)) = block_on(mutex.lock_for(Duration::from_secs(1))).none_if_busy()
+                    else {
                         block_on(clock::sleep(Duration::from_millis(5)));
                         continue;
                     };

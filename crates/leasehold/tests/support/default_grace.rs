@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 
 use leasehold::store::Store as _;
-use leasehold::{Error, Guard, Locks, Mode, Status, clock};
+use leasehold::{Error, Guard, Locks, Mode, NoneIfBusy, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
@@ -40,7 +40,8 @@ pub(crate) fn assert_kept(url: &str, guards: Vec<Guard>) {
     let rival = connect(url);
     for guard in &guards {
         eventually("the rival gets an answer", || {
-            let tried = in_time("the period ends", rival.mutex(guard.name().as_bytes()).try_lock());
+            let tried =
+                in_time("the period ends", rival.mutex(guard.name().as_bytes()).try_lock()).none_if_busy();
             assert!(!matches!(tried, Ok(Some(_))), "{} has two holders", guard.name());
             tried.is_ok()
         });
@@ -100,8 +101,8 @@ pub(crate) fn assert_new_client_gets_its_locks(url: &str) {
     for number in 0..12 {
         let mutex = locks.mutex(format!("n{number}"));
         let guard = match number % 2 {
-            0 => in_time("the period ends", mutex.try_lock()),
-            _ => in_time("the period ends", mutex.lock_for(ms(900))),
+            0 => in_time("the period ends", mutex.try_lock()).none_if_busy(),
+            _ => in_time("the period ends", mutex.lock_for(ms(900))).none_if_busy(),
         };
         unlock(guard.unwrap().expect("the lock is free"));
     }

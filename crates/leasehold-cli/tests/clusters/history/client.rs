@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use leasehold::{Guard, Locks, clock};
+use leasehold::{Guard, Locks, NoneIfBusy, clock};
 use leasehold_chaos::checker::boot_nanos;
 use leasehold_chaos::history::{Caller, Kind, Log, Share};
 use leasehold_chaos::network::Host;
@@ -156,7 +156,7 @@ impl Task {
         let mutex = self.locks.mutex(name(caller)).ttl(self.client.ttl).mode(mode_of(share));
         let (client, asked) = (Arc::clone(&self.client), boot_nanos());
         let result = match role {
-            Role::Trier => mutex.try_lock().await,
+            Role::Trier => mutex.try_lock().await.none_if_busy(),
             _ => mutex.on_wait(move |_| client.log.record(waits(caller))).lock().await.map(Some),
         };
         let guard = result.inspect_err(|error| self.client.note(caller, error)).ok()??;

@@ -377,7 +377,7 @@ fn views_stay_usable_with_a_thousand_readers() {
     let env = TestEnv::new();
     let reader = leasehold::blocking::connect(&env.url()).unwrap().mutex("x").mode(Mode::Shared);
     let guards: Vec<_> =
-        (0..1000).map(|n| reader.clone().label(format!("r{n}.")).try_lock().unwrap().unwrap()).collect();
+        (0..1000).map(|n| reader.clone().label(format!("r{n}.")).try_lock().unwrap()).collect();
     let (mut writer, message) = waiter(&env, "--owner writer", "true");
     assert_shows(&message, &["and 997 more (1000 readers)"]);
     env.await_waiters(1);

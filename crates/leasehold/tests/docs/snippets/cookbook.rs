@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use leasehold::fence::Fence;
 use leasehold::testing::World;
-use leasehold::{ErrorKind, FencingToken, Locks, Retry, RunOutcome};
+use leasehold::{ErrorKind, FencingToken, Locks, NoneIfBusy, Retry, RunOutcome};
 
 use crate::ledger::{Ledger, Transaction};
 use crate::sweep::{self, Event};
@@ -83,14 +83,14 @@ async fn leaked_lock_stays_held() -> leasehold::Result<()> {
     let locks = leasehold::connect("memory:").await?;
     let slot = locks.mutex("lock:export:user:17").ttl(Duration::from_secs(60)).renew(false);
     let slot = slot.beyond_grace(true); // needed only if the URL sets a shorter period, such as grace=30s
-    match slot.try_lock().await? {
+    match slot.try_lock().await.none_if_busy()? {
         Some(guard) => {
             guard.leak().await?; // stays locked for 60 s
             println!("exporting");
         }
         None => println!("one export a minute, please"),
     }
-    assert!(slot.try_lock().await?.is_none());
+    assert!(slot.try_lock().await.none_if_busy()?.is_none());
     Ok(())
 }
 
@@ -278,7 +278,7 @@ async fn key_is_acquired_and_released() -> anyhow::Result<()> {
     let changes = (0..2).map(|_| change_by_key(world.locks(), Settings(ledger.clone()), 7));
     world.until(futures_util::future::try_join_all(changes)).await?;
     assert_eq!(ledger.sent(), 1);
-    assert!(world.locks().mutex("lock:tenant:7:settings").try_lock().await?.is_some());
+    assert!(world.locks().mutex("lock:tenant:7:settings").try_lock().await.none_if_busy()?.is_some());
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use leasehold::testing::World;
-use leasehold::{FencingToken, Locks, RunOutcome};
+use leasehold::{FencingToken, Locks, NoneIfBusy, RunOutcome};
 
 use crate::sweep;
 
@@ -34,7 +34,7 @@ async fn leader_resigns_at_the_shutdown() -> anyhow::Result<()> {
     let locks = world.locks();
     let shutdown = locks.clock().sleep(Duration::from_secs(1));
     world.until(Box::pin(lead(&locks, shutdown, &async |_| Ok(())))).await?;
-    assert!(locks.election("scheduler").try_campaign().await?.is_some());
+    assert!(locks.election("scheduler").try_campaign().await.none_if_busy()?.is_some());
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use futures_util::future::{join_all, try_join_all};
 use leasehold::stores::memory::Verb;
 use leasehold::testing::World;
-use leasehold::{ErrorKind, Fairness, Locks};
+use leasehold::{ErrorKind, Fairness, Locks, NoneIfBusy};
 
 use crate::ledger::Ledger;
 use crate::sweep;
@@ -87,7 +87,7 @@ async fn front_page(locks: &Locks, cache: Arc<Cache>) -> anyhow::Result<String> 
         if let Some(page) = cache.get() {
             return Ok(page);
         }
-        if let Some(guard) = refill.try_lock().await? {
+        if let Some(guard) = refill.try_lock().await.none_if_busy()? {
             // Another caller may have filled the cache since we read it.
             let page = guard.spawn(async move |_held| match cache.get() {
                 Some(page) => Ok(page),

@@ -7,8 +7,8 @@ use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use leasehold::Locks;
 use leasehold::once::{Outcome, Schedule};
+use leasehold::{Locks, NoneIfBusy};
 
 async fn send_reports(locks: &Locks, send: impl AsyncFn() -> io::Result<()>) -> leasehold::Result<()> {
     let schedule = Schedule::cron("*/5 * * * *")?.time_zone("Europe/Berlin")?;
@@ -41,7 +41,7 @@ async fn main() -> leasehold::Result<()> {
     backup.run(async |held| println!("the backup runs, with token {}", held.fencing_token())).await?;
 
     // Or use a guard. A busy lock is not an error.
-    match backup.try_lock().await? {
+    match backup.try_lock().await.none_if_busy()? {
         Some(guard) => {
             println!("held for at least {:?}", guard.remaining());
             guard.unlock().await?; // reports whether it was still held; dropping also releases
@@ -61,7 +61,7 @@ fn blocking_api_needs_no_executor() -> leasehold::Result<()> {
     let locks = leasehold::blocking::connect("memory:")?;
     let guard = locks.mutex("nightly-backup").lock()?;
     guard.unlock()?;
-    assert!(locks.mutex("nightly-backup").try_lock()?.is_some());
+    assert!(locks.mutex("nightly-backup").try_lock().none_if_busy()?.is_some());
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leasehold::{Guard, Locks};
+use leasehold::{Guard, Locks, NoneIfBusy};
 use leasehold_chaos::servers::RedisServer;
 
 async fn replicated(locks: &Locks) -> leasehold::Result<Guard> {
@@ -18,6 +18,6 @@ async fn lock_is_not_taken_without_its_replica() -> leasehold::Result<()> {
     let locks = leasehold::connect(&server.url()).await?;
     let error = replicated(&locks).await.unwrap_err();
     assert!(error.to_string().contains("replica"), "{error}");
-    assert!(locks.mutex("report").lock_for(Duration::from_secs(5)).await?.is_some());
+    assert!(locks.mutex("report").lock_for(Duration::from_secs(5)).await.none_if_busy()?.is_some());
     Ok(())
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use leasehold::testing::{Fault, Verb, World};
-use leasehold::{Guard, Locks};
+use leasehold::{Guard, Locks, NoneIfBusy};
 use tokio::runtime::{Builder, Runtime};
 
 pub(crate) use self::handler::handler;
@@ -103,7 +103,12 @@ impl<'a> Scene<'a> {
 
     /// Whether the lock becomes free well before a lease would expire.
     async fn is_released(&self) -> bool {
-        self.world.until(self.outside.mutex(self.lock).lock_for(5 * SECOND)).await.unwrap().is_some()
+        self.world
+            .until(self.outside.mutex(self.lock).lock_for(5 * SECOND))
+            .await
+            .none_if_busy()
+            .unwrap()
+            .is_some()
     }
 }
 

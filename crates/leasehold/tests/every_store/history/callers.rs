@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use leasehold::{Error, Guard, Locks, Mode, Mutex, Status, clock};
+use leasehold::{Error, Guard, Locks, Mode, Mutex, NoneIfBusy, Status, clock};
 use leasehold_chaos::checker::boot_nanos;
 use leasehold_chaos::history::{Caller, Kind, Log, Share};
 
@@ -139,9 +139,9 @@ impl Client {
         let magnitude = rng.u32(9..19);
         let limit = Duration::from_micros(rng.u64(..1 << magnitude));
         match rng.u8(..5) {
-            0 => mutex.try_lock().await,
+            0 => mutex.try_lock().await.none_if_busy(),
             // A limit that ends before the first reply is an error.
-            1 => mutex.lock_for(if self.is_strict { self.ttl } else { limit }).await,
+            1 => mutex.lock_for(if self.is_strict { self.ttl } else { limit }).await.none_if_busy(),
             2 => clock::timeout_at(clock::now().plus(limit), mutex.lock()).await.transpose(),
             3 => mutex.wait_for_store(true).lock().await.map(Some),
             _ => mutex.lock().await.map(Some),

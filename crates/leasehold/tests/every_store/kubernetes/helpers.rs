@@ -4,7 +4,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leasehold::{FencingToken, Guard, Locks, clock};
+use leasehold::{FencingToken, Guard, Locks, NoneIfBusy, clock};
 use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::kubernetes::{ApiServer, KubectlProxy};
 use leasehold_chaos::proxy::{Command, Proxy};
@@ -23,7 +23,7 @@ pub(super) fn connect(url: &str) -> Locks {
 }
 
 pub(super) fn try_lock(locks: &Locks, name: &str) -> leasehold::Result<Option<Guard>> {
-    block_on(locks.mutex(name).ttl(LONG).try_lock())
+    block_on(locks.mutex(name).ttl(LONG).try_lock()).none_if_busy()
 }
 
 #[track_caller]
@@ -37,7 +37,7 @@ pub(super) fn waiter(locks: &Locks, name: &str) -> JoinHandle<FencingToken> {
     let mutex = locks.mutex(name).ttl(LONG).on_wait(move |_| _ = waits.send(()));
     let thread = std::thread::spawn(move || {
         // Any rejection ends a wait that has a limit.
-        let guard = block_on(mutex.lock_for(5 * WAIT_TIMEOUT)).unwrap().unwrap();
+        let guard = block_on(mutex.lock_for(5 * WAIT_TIMEOUT)).unwrap();
         let token = guard.fencing_token();
         block_on(guard.unlock()).unwrap();
         token

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store};
 use leasehold::stores::kubernetes::{KubernetesConfig, KubernetesStore};
-use leasehold::{Guard, Locks, Mode, Status, clock};
+use leasehold::{Guard, Locks, Mode, NoneIfBusy, Status, clock};
 use leasehold_chaos::kubernetes::ApiServer;
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, JoinSet};
@@ -142,7 +142,7 @@ async fn processes_that_lock_every_order_are_stopped_near_the_limit() {
         let locks = Locks::over(client(&server).await).unwrap();
         processes.spawn(async move {
             for order in 0..2_000 {
-                match locks.mutex(format!("order-{process}-{order}")).lock_for(TTL).await {
+                match locks.mutex(format!("order-{process}-{order}")).lock_for(TTL).await.none_if_busy() {
                     Ok(guard) => _ = guard.unwrap().unlock().await.unwrap(),
                     Err(error) => return error.to_string(),
                 }

@@ -5,7 +5,7 @@ use std::sync::mpsc::channel;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use leasehold::{ErrorKind, Guard, Locks, Result};
+use leasehold::{ErrorKind, Guard, Locks, NoneIfBusy, Result};
 use leasehold_chaos::rented::PASSWORD;
 use leasehold_chaos::site::Kind;
 use leasehold_chaos::tls::make_certificates;
@@ -53,7 +53,7 @@ impl Scene {
         let (waits, waiting) = channel();
         let mutex = clients[1].mutex(&route.name).ttl(TTL).on_wait(move |_| _ = waits.send(()));
         // A wait with a limit outlasts only faults that count as passing.
-        let waiter = thread::spawn(move || block_on(mutex.lock_for(4 * WAIT_TIMEOUT)));
+        let waiter = thread::spawn(move || block_on(mutex.lock_for(4 * WAIT_TIMEOUT)).none_if_busy());
         waiting.recv_timeout(WAIT_TIMEOUT).unwrap();
         Self { url, files, authority, fronts, clients, guard, waiter }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use leasehold::{Connector, ErrorKind, Locks, Status, clock};
+use leasehold::{Connector, ErrorKind, Locks, NoneIfBusy, Status, clock};
 use leasehold_chaos::site::Kind;
 use leasehold_chaos::{WAIT_TIMEOUT, on_every_store};
 use tokio::net::{TcpSocket, TcpStream};
@@ -67,7 +67,7 @@ async fn forward(mut client: TcpStream, upstream: u16, mut link: watch::Receiver
 /// Tries the lock until a call fails at its first poll, or with any other fault until it is `Unavailable`.
 async fn fails_at_once(locks: &Locks, name: &str, must_not_wait: bool) {
     loop {
-        let mut call = Box::pin(locks.mutex(name).try_lock());
+        let mut call = Box::pin(locks.mutex(name).try_lock().map(NoneIfBusy::none_if_busy));
         if let Some(outcome) = call.as_mut().now_or_never() {
             return assert_eq!(outcome.unwrap_err().kind(), ErrorKind::Unavailable);
         }

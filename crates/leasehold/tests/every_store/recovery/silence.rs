@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use leasehold::{ErrorKind, Locks, Released, Status, clock};
+use leasehold::{ErrorKind, Locks, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::relay::Relay;
 use leasehold_chaos::site::Kind;
 use leasehold_chaos::{eventually, on_every_store};
@@ -82,7 +82,7 @@ fn acquire_and_release_move_on_from_silent_connections(route: &Route) {
     let locks = network.client();
     let mutex = locks.mutex(&route.name).ttl(LONG_TTL).renew(false);
     network.silence(&locks);
-    let guard = network.runtime.block_on(mutex.try_lock()).unwrap().expect("the lock is free");
+    let guard = network.runtime.block_on(mutex.try_lock()).expect("the lock is free");
     network.silence(&locks);
     match network.runtime.block_on(guard.unlock()) {
         // A quorum waits less long than its nodes do, and finishes in the background.
@@ -90,7 +90,7 @@ fn acquire_and_release_move_on_from_silent_connections(route: &Route) {
         reply => assert_eq!(reply.unwrap(), Released::Released),
     }
     let rival = network.client().mutex(&route.name);
-    assert!(block_on(rival.lock_for(leasehold_chaos::WAIT_TIMEOUT)).unwrap().is_some());
+    assert!(block_on(rival.lock_for(leasehold_chaos::WAIT_TIMEOUT)).none_if_busy().unwrap().is_some());
 }
 
 on_every_store! {

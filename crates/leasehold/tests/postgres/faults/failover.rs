@@ -1,6 +1,6 @@
 //! A standby that is promoted while locks are held, and a pooler that loses its server.
 
-use leasehold::{Loss, Mode};
+use leasehold::{Loss, Mode, NoneIfBusy};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer};
 use pollster::block_on;
@@ -89,7 +89,7 @@ fn nothing_is_granted_while_the_synchronous_standby_is_frozen() {
     make_synchronous(&primary);
     let locks = impatient_client(&primary.url());
     standby.pause();
-    let error = block_on(locks.mutex("a").ttl(TTL).try_lock()).unwrap_err();
+    let error = block_on(locks.mutex("a").ttl(TTL).try_lock()).none_if_busy().unwrap_err();
     assert!(error.is_transient(), "{error}");
     standby.resume();
     cycle(&client(&primary.url()), "a");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use leasehold::admin::{Finding, Record, Severity};
 use leasehold::stores::grace::{Period, Verdict, reclaim};
 use leasehold::stores::postgres::{PostgresConfig, schema_sql};
-use leasehold::{Connector, Error, ErrorKind, Locks, Mode};
+use leasehold::{Connector, Error, ErrorKind, Locks, Mode, NoneIfBusy};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer, Session};
 use pollster::block_on;
@@ -34,7 +34,7 @@ fn connect_error(url: &str) -> Error {
 #[track_caller]
 fn assert_in_grace(locks: &Locks, name: &str) {
     eventually("the server reports its grace", || {
-        block_on(locks.mutex(name).try_lock()).unwrap_err().grace_left().is_some()
+        block_on(locks.mutex(name).try_lock()).none_if_busy().unwrap_err().grace_left().is_some()
     });
 }
 
@@ -104,7 +104,7 @@ fn holders_survive(take_over: fn(&mut PostgresServer)) {
     standby.sql(END_GRACE);
     unlock(waiter.guard());
     for (name, guard) in guards {
-        assert!(block_on(rival.mutex(name).try_lock()).unwrap().is_none());
+        assert!(block_on(rival.mutex(name).try_lock()).none_if_busy().unwrap().is_none());
         let token = guard.fencing_token();
         unlock(guard);
         assert!(cycle(&rival, name) > token);
@@ -221,7 +221,7 @@ fn unusable_grace_fails_before_any_lock_and_doctor_says_why() {
     expect(&locks, "grace", Severity::Note);
     server.sql(END_GRACE);
     expect(&locks, "grace", Severity::Good);
-    let error = block_on(locks.mutex("a").ttl(2 * TTL).try_lock()).unwrap_err();
+    let error = block_on(locks.mutex("a").ttl(2 * TTL).try_lock()).none_if_busy().unwrap_err();
     assert!(error.to_string().contains("longer than the store's grace"), "{error}");
 
     let other = url.replace("10m", "5m");

@@ -44,7 +44,7 @@ pub(super) fn mutex(locks: &Locks, name: &str) -> Mutex {
 
 #[track_caller]
 pub(super) fn hold(locks: &Locks, name: &str) -> Guard {
-    block_on(mutex(locks, name).lock_for(WAIT_TIMEOUT)).unwrap().expect("the lock is free in time")
+    block_on(mutex(locks, name).lock_for(WAIT_TIMEOUT)).expect("the lock is free in time")
 }
 
 #[track_caller]

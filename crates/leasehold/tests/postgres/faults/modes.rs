@@ -1,6 +1,6 @@
 //! Readers and permit holders that lose their rows or miss a reply.
 
-use leasehold::{ErrorKind, Guard, Locks, Loss, Mode, Mutex};
+use leasehold::{ErrorKind, Guard, Locks, Loss, Mode, Mutex, NoneIfBusy};
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::proxy::Fault;
 use pollster::block_on;
@@ -14,7 +14,7 @@ fn permit(locks: &Locks) -> Mutex {
 }
 
 fn try_permit(locks: &Locks) -> Option<Guard> {
-    block_on(permit(locks).try_lock()).unwrap()
+    block_on(permit(locks).try_lock()).none_if_busy().unwrap()
 }
 
 #[test]

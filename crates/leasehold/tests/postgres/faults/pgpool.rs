@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 
 use leasehold::admin::Severity;
-use leasehold::{Error, ErrorKind};
+use leasehold::{Error, ErrorKind, NoneIfBusy};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{Pgpool, PostgresServer};
 use pollster::block_on;
@@ -103,7 +103,7 @@ fn request_during_which_the_server_is_lost_has_an_unknown_outcome() {
              DROP TRIGGER IF EXISTS fail ON leasehold.holder;
              CREATE TRIGGER fail BEFORE INSERT ON leasehold.holder FOR EACH ROW EXECUTE FUNCTION fail()"
         ));
-        let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
+        let error = block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap_err();
         assert_eq!(error.kind(), kind, "{error}");
     }
 }

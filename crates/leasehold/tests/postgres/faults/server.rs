@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use leasehold::store::MAX_NAME_BYTES;
-use leasehold::{ErrorKind, Loss};
+use leasehold::{ErrorKind, Loss, NoneIfBusy};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::PostgresServer;
 use pollster::block_on;
@@ -77,11 +77,11 @@ fn full_disk_fails_the_request_and_keeps_the_holder() {
     fs::rename(&file, &original).unwrap();
     symlink("/dev/full", &file).unwrap();
     let others = client(&server.url());
-    let error = block_on(others.mutex("a").lock_for(ms(20_000))).unwrap_err();
+    let error = block_on(others.mutex("a").lock_for(ms(20_000))).none_if_busy().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(error.to_string().contains("No space left on device"), "{error}");
     renew(&guard);
-    assert!(block_on(others.mutex("a").try_lock()).unwrap().is_none());
+    assert!(block_on(others.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
 
     fs::rename(original, file).unwrap();
     server.restart();
@@ -112,7 +112,7 @@ fn table_locked_by_a_migration_fails_requests_without_piling_up_backends() {
     let mut migration = server.session();
     migration.sql("BEGIN; LOCK TABLE leasehold.lock");
     for _ in 0..3 {
-        let error = block_on(locks.mutex("b").ttl(TTL).try_lock()).unwrap_err();
+        let error = block_on(locks.mutex("b").ttl(TTL).try_lock()).none_if_busy().unwrap_err();
         assert!(error.is_transient(), "{error}");
     }
     // A backend that waits for a table does not notice that its client has left.
@@ -153,7 +153,7 @@ fn names_of_arbitrary_bytes_work_in_a_latin1_database() {
     let mut random = fastrand::Rng::with_seed(1);
     // The longest name is random, so that the index cannot compress it.
     names.extend([(0..=255).collect(), (0..MAX_NAME_BYTES).map(|_| random.u8(..)).collect()]);
-    let lock = |name: &Vec<u8>| block_on(locks.mutex(&name[..]).label("锁").try_lock()).unwrap().unwrap();
+    let lock = |name: &Vec<u8>| block_on(locks.mutex(&name[..]).label("锁").try_lock()).unwrap();
     let guards: Vec<_> = names.iter().map(lock).collect();
     for (name, guard) in names.iter().zip(guards) {
         assert_eq!(

@@ -5,7 +5,7 @@ use std::thread;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _};
 use leasehold::admin::Broken;
-use leasehold::{Connector, ErrorKind, Locks, Mode, blocking, clock};
+use leasehold::{Connector, ErrorKind, Locks, Mode, NoneIfBusy, blocking, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::Command;
 use leasehold_chaos::servers::RedisServer;
@@ -35,12 +35,19 @@ fn short_limits_fail_no_call_of_a_new_client() {
 #[test]
 fn every_kind_of_first_call_waits_for_the_whole_period() {
     let calls: [fn(&str) -> bool; 6] = [
-        |url| block_on(Connector::new(url).connect_lazy().unwrap().mutex("x").try_lock()).unwrap().is_some(),
-        |url| block_on(connect(url).all(["x", "y"]).try_lock()).unwrap().is_some(),
-        |url| block_on(connect(url).semaphore("x", 2).try_acquire()).unwrap().is_some(),
+        |url| {
+            block_on(Connector::new(url).connect_lazy().unwrap().mutex("x").try_lock())
+                .none_if_busy()
+                .unwrap()
+                .is_some()
+        },
+        |url| block_on(connect(url).all(["x", "y"]).try_lock()).none_if_busy().unwrap().is_some(),
+        |url| block_on(connect(url).semaphore("x", 2).try_acquire()).none_if_busy().unwrap().is_some(),
         |url| block_on(connect(url).mutex("x").max_wait(ms(900)).lock()).is_ok(),
-        |url| blocking::connect(url).unwrap().mutex("x").try_lock().unwrap().is_some(),
-        |url| blocking::connect(url).unwrap().rw_lock("x").read_for(ms(900)).unwrap().is_some(),
+        |url| blocking::connect(url).unwrap().mutex("x").try_lock().none_if_busy().unwrap().is_some(),
+        |url| {
+            blocking::connect(url).unwrap().rw_lock("x").read_for(ms(900)).none_if_busy().unwrap().is_some()
+        },
     ];
     for (number, is_granted) in calls.into_iter().enumerate() {
         let (server, began) = (RedisServer::fresh(), clock::now());
@@ -62,7 +69,7 @@ fn first_of_two_callers_wins() {
             block_on(watcher.show("x")).unwrap().grace_left.is_none_or(|left| left < ms(100))
         });
         let second = if shares_a_client { locks } else { connect(&server.url()) };
-        assert!(in_time("its turn comes", second.mutex("x").try_lock()).unwrap().is_none());
+        assert!(in_time("its turn comes", second.mutex("x").try_lock()).none_if_busy().unwrap().is_none());
         unlock(first.join().unwrap());
     }
 }
@@ -88,9 +95,11 @@ fn active_client_waits_beyond_its_limits() {
     // A request on the closed connection may fail.
     eventually("it has reconnected", || block_on(locks.show("x")).is_ok());
     let is_granted: [&(dyn Fn() -> bool + Sync); 3] = [
-        &|| in_time("the period ends", locks.mutex("a").try_lock()).unwrap().is_some(),
-        &|| in_time("the period ends", locks.mutex("b").lock_for(ms(1_000))).unwrap().is_some(),
-        &|| in_time("the period ends", locks.all(["c", "d"]).try_lock()).unwrap().is_some(),
+        &|| in_time("the period ends", locks.mutex("a").try_lock()).none_if_busy().unwrap().is_some(),
+        &|| {
+            in_time("the period ends", locks.mutex("b").lock_for(ms(1_000))).none_if_busy().unwrap().is_some()
+        },
+        &|| in_time("the period ends", locks.all(["c", "d"]).try_lock()).none_if_busy().unwrap().is_some(),
     ];
     thread::scope(|scope| {
         for is_granted in is_granted {
@@ -115,8 +124,8 @@ fn calls_beyond_the_lock_and_its_queue_are_turned_away_during_the_period() {
             "{error}"
         );
     }
-    assert!(in_time("the try is turned away", mutex.try_lock()).unwrap().is_none());
-    assert!(in_time("the try is turned away", set.try_lock()).unwrap().is_none());
+    assert!(in_time("the try is turned away", mutex.try_lock()).none_if_busy().unwrap().is_none());
+    assert!(in_time("the try is turned away", set.try_lock()).none_if_busy().unwrap().is_none());
     assert!(calls.next().now_or_never().is_none(), "four wait for each");
 
     drop(calls);

@@ -1,7 +1,7 @@
 //! Which holders get their locks back.
 
 use leasehold::admin::Broken;
-use leasehold::{Guard, Mode, Status, blocking};
+use leasehold::{Guard, Mode, NoneIfBusy, Status, blocking};
 use leasehold_chaos::default_grace::RECORD;
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Proxy};
@@ -76,7 +76,9 @@ fn blocking_guard_outlasts_a_restart() {
     let guard = blocking::connect(&server.url()).unwrap().mutex("x").lock().unwrap();
     server.restart();
     eventually("the lock is reclaimed", || has_key(&server, "x"));
-    assert!(blocking::connect(&server.url()).unwrap().mutex("x").try_lock().unwrap().is_none());
+    assert!(
+        blocking::connect(&server.url()).unwrap().mutex("x").try_lock().none_if_busy().unwrap().is_none()
+    );
     guard.check().unwrap();
 }
 

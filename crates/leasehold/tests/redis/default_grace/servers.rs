@@ -1,6 +1,6 @@
 //! Which servers have a period, and which users are protected by it.
 
-use leasehold::ErrorKind;
+use leasehold::{ErrorKind, NoneIfBusy};
 use leasehold_chaos::default_grace::RECORD;
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
@@ -189,7 +189,7 @@ fn server_without_info_refuses_no_user() {
             let server = builder.user(&format!("app on >secret {rules}")).start();
             let locks = connect(&server.url().replace("//", "//app:secret@"));
             assert!(!locks.guarantees().default_grace, "{rules}");
-            unlock(in_time("the call returns", locks.mutex("lock:a").try_lock()).unwrap().unwrap());
+            unlock(in_time("the call returns", locks.mutex("lock:a").try_lock()).unwrap());
         }
     }
 }
@@ -214,7 +214,7 @@ fn unusual_servers_grant_locks() {
     let node = RedisServer::enforcing_slots();
     node.cli(&["SCRIPT", "FLUSH"]);
     for url in [listed.url(), damaged.url(), writable.url(), node.url(), kept.url() + "?keep_tokens=1m"] {
-        let guard = in_time("the period ends", connect(&url).mutex("x").lock_for(ms(900)));
+        let guard = in_time("the period ends", connect(&url).mutex("x").lock_for(ms(900))).none_if_busy();
         unlock(guard.unwrap().expect(&url));
         await_end(&url);
     }

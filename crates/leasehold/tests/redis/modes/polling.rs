@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::join_all;
-use leasehold::clock;
 use leasehold::store::{Acquired, Mode};
+use leasehold::{NoneIfBusy, clock};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 use pollster::block_on;
@@ -54,13 +54,13 @@ fn overlapping_holders_do_not_starve_a_claim_that_needs_more_room() {
         // Each holder leaves only once its successor has entered or been refused.
         let relay = runtime.spawn(async move {
             while !should_stop.load(Ordering::SeqCst) {
-                let next = mutex.try_lock().await.unwrap();
+                let next = mutex.try_lock().await.none_if_busy().unwrap();
                 guard.unlock().await.unwrap();
                 guard = if let Some(next) = next { next } else { mutex.lock().await.unwrap() };
                 clock::sleep(ms(5)).await;
             }
         });
-        let granted = block_on(locks.mutex(name).mode(large).lock_for(WAIT_TIMEOUT)).unwrap();
+        let granted = block_on(locks.mutex(name).mode(large).lock_for(WAIT_TIMEOUT)).none_if_busy().unwrap();
         is_done.store(true, Ordering::SeqCst);
         unlock(granted.unwrap_or_else(|| panic!("{large} starved")));
         block_on(relay).unwrap();

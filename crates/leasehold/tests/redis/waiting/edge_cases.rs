@@ -3,7 +3,7 @@
 use std::sync::mpsc::channel;
 
 use leasehold::store::{Claim, Held, Name, Store};
-use leasehold::{FencingToken, Locks, Released, clock};
+use leasehold::{FencingToken, Locks, NoneIfBusy, Released, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::servers::RedisServer;
@@ -247,10 +247,10 @@ fn waiter_resubscribes_immediately_after_a_silent_connection_is_replaced() {
     // Unrelated requests time out until the connection is considered dead.
     let before = proxy.accepted();
     eventually("the store reconnects", || {
-        block_on(locks.mutex("b").try_lock()).is_err() && proxy.accepted() > before
+        block_on(locks.mutex("b").try_lock()).none_if_busy().is_err() && proxy.accepted() > before
     });
     proxy.black_hole(false);
-    eventually("the store is connected", || block_on(locks.mutex("b").try_lock()).is_ok());
+    eventually("the store is connected", || block_on(locks.mutex("b").try_lock()).none_if_busy().is_ok());
     // Round trips on the same connection stall whenever the client does. Hundreds fit between two refreshes.
     proxy.delay_replies(ms(10));
     let mut round_trips = 0;

@@ -1,7 +1,7 @@
 //! Waiting when the keys are deleted, corrupted or written by another library, and when the server restarts
 //! or runs out of memory.
 
-use leasehold::{ErrorKind, Guard, Locks, Loss, Released, Status, clock};
+use leasehold::{ErrorKind, Guard, Locks, Loss, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
@@ -215,7 +215,9 @@ fn side_key_of_another_type_rejects_claims_but_allows_release() {
         let mutex = waiting.clone().on_wait(move |_| {
             let _ = sender.send(());
         });
-        let waiter = std::thread::spawn(move || block_on(mutex.lock_for(leasehold_chaos::WAIT_TIMEOUT)));
+        let waiter = std::thread::spawn(move || {
+            block_on(mutex.lock_for(leasehold_chaos::WAIT_TIMEOUT)).none_if_busy()
+        });
         joined.recv_timeout(leasehold_chaos::WAIT_TIMEOUT).unwrap();
         server.cli(&["DEL", key]);
         server.cli(&["SADD", key, "x"]);

@@ -4,7 +4,7 @@
 use std::task::{Context, Waker};
 
 use leasehold::store::{Claim, Name, Store};
-use leasehold::{Released, Status, clock};
+use leasehold::{NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::checker::boot_nanos;
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, Proxy, PushFault};
@@ -109,7 +109,7 @@ fn refresh_recovers_from_a_lost_message() {
     let handed_off = block_on(locks.show("a")).unwrap().holder.unwrap().token;
     lost.wait();
     assert!(
-        block_on(connect(&server.url()).mutex("a").try_lock()).unwrap().is_none(),
+        block_on(connect(&server.url()).mutex("a").try_lock()).none_if_busy().unwrap().is_none(),
         "the waiter holds the lock"
     );
     let guard = waiter.guard();
@@ -136,7 +136,7 @@ fn late_message_does_not_release_a_grant_found_by_refresh() {
     late.release();
     // Requests sent after the message arrived show its effect.
     assert!(block_on(guard.extend(ms(6_000))).is_ok(), "{:?}", guard.status());
-    assert!(block_on(locks.mutex("b").try_lock()).unwrap().is_some());
+    assert!(block_on(locks.mutex("b").try_lock()).none_if_busy().unwrap().is_some());
     assert!(block_on(guard.ttl()).unwrap() > ms(0), "the late message released the lock");
     unlock(guard);
 }

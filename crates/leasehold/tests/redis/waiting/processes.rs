@@ -1,6 +1,6 @@
 //! Waiters whose process is killed, stopped or has a wrong clock, and arrival order across processes.
 
-use leasehold::{Status, clock};
+use leasehold::{NoneIfBusy, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::wall_clock::WallClock;
@@ -29,7 +29,8 @@ fn killed_waiter_is_skipped_immediately() {
     unlock(guard);
     // Dead waiters keep their positions until their process's liveness entry expires.
     eventually("the queue is empty", || {
-        block_on(locks.mutex("a").try_lock()).unwrap().is_some() && queue_len(&server, "a") == 0
+        block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_some()
+            && queue_len(&server, "a") == 0
     });
     block_on(locks.close());
     assert_no_queue(&server, "a");

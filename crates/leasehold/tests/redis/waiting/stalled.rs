@@ -2,8 +2,9 @@
 
 use std::pin::pin;
 
+use futures_util::FutureExt;
 use leasehold::store::{Acquired, Store};
-use leasehold::{Guard, Released};
+use leasehold::{Guard, NoneIfBusy, Released};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, Proxy};
 use pollster::block_on;
@@ -21,7 +22,7 @@ fn resume_after<T>(meanwhile: impl FnOnce(&Proxy) -> T, afterwards: impl FnOnce(
     let waiter = Waiter::start(&locks.mutex("busy"));
     let (mutex, reply) =
         (locks.mutex("a").wait_for_store(true), proxy.inject(Fault::HoldReply, acquires("a")));
-    let mut locking = pin!(mutex.lock_for(ms(60_000)));
+    let mut locking = pin!(mutex.lock_for(ms(60_000)).map(NoneIfBusy::none_if_busy));
     abandon(locking.as_mut(), || reply.happened());
     reply.release();
     let state = meanwhile(&proxy);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use leasehold::admin::{Handle, Record};
 use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store};
 use leasehold::stores::quorum::NODE_TIMEOUT;
-use leasehold::{ErrorKind, Guard, Locks, Loss, Released, Retry, Status, clock};
+use leasehold::{ErrorKind, Guard, Locks, Loss, NoneIfBusy, Released, Retry, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
@@ -86,13 +86,14 @@ fn locking_fails_without_a_majority_and_resumes_with_one() {
     let (mut nodes, locks) = Nodes::connected(5);
     nodes.servers[..3].iter_mut().for_each(RedisServer::kill9);
     for _ in 0..3 {
-        let error = block_on(locks.mutex("a").ttl(TTL).try_lock()).unwrap_err();
+        let error = block_on(locks.mutex("a").ttl(TTL).try_lock()).none_if_busy().unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::Unknown | ErrorKind::Unavailable), "{error}");
     }
     nodes.servers[0].restart();
     let mutex = locks.mutex("a").ttl(TTL);
     eventually("locking works again", || {
         block_on(mutex.try_lock())
+            .none_if_busy()
             .is_ok_and(|guard| guard.is_some_and(|guard| guard.status() == Status::Held))
     });
 }
@@ -126,7 +127,7 @@ fn grant_that_arrives_after_the_claim_failed_is_released() {
     // With three of five nodes busy, the claim fails as soon as they reply.
     nodes.occupy("a", 0..3);
     let held = nodes.proxies[3].inject(Fault::HoldReply, |command| is_acquire(command, "a"));
-    assert!(block_on(locks.mutex("a").ttl(TTL).try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("a").ttl(TTL).try_lock()).none_if_busy().unwrap().is_none());
     held.wait();
     assert!(!nodes.servers[3].cli(&["GET", "a"]).is_empty(), "the node granted the claim");
     held.release();
@@ -141,7 +142,7 @@ fn request_that_arrives_after_the_claim_failed_has_no_effect() {
     let (nodes, locks) = Nodes::connected(5);
     nodes.occupy("a", 0..3);
     let held = nodes.proxies[3].inject(Fault::HoldRequest, |command| is_acquire(command, "a"));
-    assert!(block_on(locks.mutex("a").ttl(ms(60_000)).try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("a").ttl(ms(60_000)).try_lock()).none_if_busy().unwrap().is_none());
     held.wait();
     // The connection breaks, but its request is still delivered later.
     held.cut_client();
@@ -159,7 +160,7 @@ fn lost_release_of_a_failed_claim_is_retried() {
     let (nodes, locks) = Nodes::connected(5);
     nodes.occupy("a", 0..3);
     let lost = nodes.proxies[4].inject(Fault::CutBeforeRequest, |command| is_release(command, "a"));
-    assert!(block_on(locks.mutex("a").ttl(ms(60_000)).try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("a").ttl(ms(60_000)).try_lock()).none_if_busy().unwrap().is_none());
     lost.wait();
     // With a TTL of a minute, only a retry frees the node in time.
     eventually("the grant is released", || nodes.servers[4].cli(&["GET", "a"]).is_empty());
@@ -444,7 +445,7 @@ fn partition_moves_the_lock_to_the_majority_side() {
     let (granted_at, next) = next.join().unwrap();
     assert!(granted_at >= guard.valid_until(), "the leases overlap");
     assert!(next.fencing_token() > guard.fencing_token());
-    let result = block_on(here.mutex("a").ttl(TTL).try_lock());
+    let result = block_on(here.mutex("a").ttl(TTL).try_lock()).none_if_busy();
     assert!(!matches!(result, Ok(Some(_))), "a minority grants nothing: {result:?}");
     nodes.proxies[2..].iter().for_each(|proxy| proxy.black_hole(false));
     other_proxies[..2].iter().for_each(|proxy| proxy.black_hole(false));

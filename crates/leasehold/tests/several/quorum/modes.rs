@@ -5,7 +5,7 @@ use std::sync::Arc;
 use leasehold::store::{Claim, Held, Name, Store};
 use leasehold::stores::memory::{MemoryStore, Verb};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{Connector, ErrorKind, Mode, clock, connect};
+use leasehold::{Connector, ErrorKind, Mode, NoneIfBusy, clock, connect};
 
 use super::helpers::{Nodes, quorum_over};
 use crate::support::faults::ms;
@@ -37,12 +37,12 @@ async fn lazy_connection_passes_on_the_answer_of_its_store() {
     let nodes = Nodes::start(3);
     let lazy = |url: &str| Connector::new(url).connect_lazy().unwrap();
     for mode in MODES {
-        let error = lazy(&nodes.url()).mutex("a").mode(mode).try_lock().await.unwrap_err();
+        let error = lazy(&nodes.url()).mutex("a").mode(mode).try_lock().await.none_if_busy().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unsupported);
         assert!(error.to_string().contains("cannot count") && error.to_string().contains("etcd"), "{error}");
 
         let single = lazy(&nodes.servers[0].url());
-        let guard = single.mutex("a").mode(mode).try_lock().await.unwrap().unwrap();
+        let guard = single.mutex("a").mode(mode).try_lock().await.unwrap();
         assert!(single.guarantees().all_modes);
         guard.unlock().await.unwrap();
     }
@@ -56,12 +56,15 @@ async fn node_with_a_group_is_busy() {
         let mut members = Vec::new();
         for server in [0, 0, 1, 1] {
             let locks = connect(&nodes.servers[server].url()).await.unwrap();
-            members.push(locks.mutex(name).mode(mode).try_lock().await.unwrap().unwrap());
+            members.push(locks.mutex(name).mode(mode).try_lock().await.unwrap());
         }
         for _ in 0..2 {
-            assert!(quorum.mutex(name).try_lock().await.unwrap().is_none());
+            assert!(quorum.mutex(name).try_lock().await.none_if_busy().unwrap().is_none());
             members.pop().unwrap().unlock().await.unwrap();
         }
-        assert!(quorum.mutex(name).lock_for(ms(20_000)).await.unwrap().is_some(), "a majority is free");
+        assert!(
+            quorum.mutex(name).lock_for(ms(20_000)).await.none_if_busy().unwrap().is_some(),
+            "a majority is free"
+        );
     }
 }

@@ -8,7 +8,7 @@ use leasehold::store::{Fencing, Store};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{ErrorKind, Released, Status, clock};
+use leasehold::{ErrorKind, NoneIfBusy, Released, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::{RedisServer, free_port};
 use pollster::block_on;
@@ -126,14 +126,14 @@ fn cancelled_and_timed_out_waiters_leave_nothing() {
     for wait in [1, 5, 20, 60] {
         for _ in 0..5 {
             // One wait times out and one is dropped.
-            let waited = block_on(locks.mutex("a").lock_for(ms(wait)));
+            let waited = block_on(locks.mutex("a").lock_for(ms(wait))).none_if_busy();
             assert!(
                 waited.as_ref().map_or_else(|error| error.kind() == ErrorKind::Unknown, Option::is_none),
                 "{waited:?}"
             );
             let dropped = clock::now().plus(ms(wait));
             assert!(block_on(clock::timeout_at(dropped, locks.mutex("a").lock())).is_none());
-            assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
+            assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
         }
     }
     block_on(guard.unlock()).unwrap();
@@ -181,7 +181,7 @@ fn tie_among_an_even_number_of_nodes_is_resolved() {
     for (server, digit) in nodes.servers.iter().zip(["a", "a", "b", "b"]) {
         server.cli(&["SET", "split", &format!("lh1:{}:1:{{}}", id(digit)), "PX", "4000"]);
     }
-    assert!(block_on(locks.mutex("split").try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("split").try_lock()).none_if_busy().unwrap().is_none());
     assert_eq!(block_on(locks.show("split")).unwrap().holder, None, "half is not a majority");
     let guard = lock(&locks.mutex("split"));
     assert_eq!(guard.status(), Status::Held);
@@ -239,7 +239,7 @@ fn error_reports_the_outcome_of_every_node() {
     let (mut nodes, locks) = Nodes::connected(3);
     nodes.servers[0].kill9();
     nodes.proxies[1].black_hole(true);
-    let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
+    let error = block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unknown, "one node granted and one is silent: {error}");
     let outcome = |node: usize| {
         let text = error.to_string();
@@ -318,7 +318,7 @@ fn nodes_can_be_different_kinds_of_store() {
     let server = RedisServer::start();
     let locks = connect(&url_of(&[server.url(), "memory:".into(), "ring:?node=memory:".into()]));
     let guard = lock(&locks.mutex("a"));
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
+    assert!(block_on(locks.mutex("a").try_lock()).none_if_busy().unwrap().is_none());
     let token = guard.fencing_token();
     block_on(guard.unlock()).unwrap();
     assert!(lock(&locks.mutex("a")).fencing_token() > token);

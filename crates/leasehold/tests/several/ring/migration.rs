@@ -5,7 +5,9 @@ use std::sync::Arc;
 use leasehold::store::{Acquired, Claim, ClaimId, Held, Name, Store};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{ErrorKind, FencingToken, Locks, Loss, Mutex, Released, Retry, Status, clock, connect};
+use leasehold::{
+    ErrorKind, FencingToken, Locks, Loss, Mutex, NoneIfBusy, Released, Retry, Status, clock, connect,
+};
 use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::servers::RedisServer;
 
@@ -75,7 +77,10 @@ async fn consecutive_configurations_exclude_each_other_and_tokens_grow() {
     for (first, second) in [(0, 1), (1, 0), (1, 1), (1, 2), (2, 1)] {
         for _ in 0..3 {
             let guard = migration.mutex(first).lock().await.unwrap();
-            assert!(migration.mutex(second).try_lock().await.unwrap().is_none(), "{first} excludes {second}");
+            assert!(
+                migration.mutex(second).try_lock().await.none_if_busy().unwrap().is_none(),
+                "{first} excludes {second}"
+            );
             let next = migration.mutex(second);
             let waiter = tokio::spawn(async move { next.lock().await.unwrap() });
             assert!(guard.fencing_token() > last, "{} after {last}", guard.fencing_token());
@@ -93,7 +98,7 @@ async fn consecutive_configurations_exclude_each_other_and_tokens_grow() {
     }
     // Skipping the intermediate configuration allows two holders.
     let _old = migration.mutex(0).lock().await.unwrap();
-    assert!(migration.mutex(2).try_lock().await.unwrap().is_some());
+    assert!(migration.mutex(2).try_lock().await.none_if_busy().unwrap().is_some());
 }
 
 #[tokio::test]
@@ -108,7 +113,7 @@ async fn waiter_at_the_new_node_keeps_the_old_one() {
     let until = clock::now().plus(ms(5000));
     while clock::now() < until {
         assert!(
-            migration.mutex(0).try_lock().await.unwrap().is_none(),
+            migration.mutex(0).try_lock().await.none_if_busy().unwrap().is_none(),
             "granted to a client that cannot see the holder on the new node"
         );
         clock::sleep(ms(20)).await;
@@ -133,15 +138,15 @@ async fn waiter_at_the_new_node_keeps_the_old_one() {
 async fn wait_cancelled_at_the_new_node_releases_both() {
     let migration = Migration::start().await;
     let holder = migration.mutex(2).lock().await.unwrap();
-    assert!(migration.mutex(1).try_lock().await.unwrap().is_none());
-    assert!(migration.mutex(1).lock_for(ms(300)).await.unwrap().is_none());
+    assert!(migration.mutex(1).try_lock().await.none_if_busy().unwrap().is_none());
+    assert!(migration.mutex(1).lock_for(ms(300)).await.none_if_busy().unwrap().is_none());
     let name = &migration.names[0];
     let view = migration.phases[1].show(name).await.unwrap();
     assert_eq!(
         (view.waiters, view.holder.and_then(|holder| holder.token)),
         (0, Some(holder.fencing_token()))
     );
-    let old = migration.mutex(0).try_lock().await.unwrap();
+    let old = migration.mutex(0).try_lock().await.none_if_busy().unwrap();
     assert!(old.is_some(), "the old node is free");
 }
 
@@ -156,13 +161,8 @@ async fn lock_lost_on_one_node_is_released_on_the_other() {
         server.cli(&["FLUSHALL"]);
         let loss = clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), guard.lost()).await;
         assert_eq!(loss, Some(Loss::Removed), "lost on the new node: {on_new_node}");
-        let next = migration
-            .mutex(1)
-            .ttl(ms(6000))
-            .lock_for(WAIT_TIMEOUT)
-            .await
-            .unwrap()
-            .expect("both nodes are free");
+        let next =
+            migration.mutex(1).ttl(ms(6000)).lock_for(WAIT_TIMEOUT).await.expect("both nodes are free");
         assert!(next.fencing_token() > guard.fencing_token());
         assert_eq!(guard.unlock().await.unwrap(), Released::HeldByOther);
         assert_eq!(next.status(), Status::Held);
@@ -318,7 +318,7 @@ async fn waiter_continues_with_a_new_claim_after_an_unanswered_back_out() {
     let locks = Locks::over(Arc::new(RingStore::new(vec![old.removing(), new.adding()]).unwrap())).unwrap();
     stores[1].inject(Verb::Acquire, [Fault::Refuse]);
     stores[0].inject(Verb::Release, [Fault::Late]);
-    let guard = locks.mutex("a").lock_for(ms(20_000)).await.unwrap().unwrap();
+    let guard = locks.mutex("a").lock_for(ms(20_000)).await.unwrap();
     stores[0].deliver_late();
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
 }
@@ -341,7 +341,7 @@ async fn excessive_clock_skew_is_an_error_and_leaves_nothing() {
             "{error}"
         );
         for phase in [0, 2] {
-            let free = migration.phases[phase].mutex(name).try_lock().await.unwrap();
+            let free = migration.phases[phase].mutex(name).try_lock().await.none_if_busy().unwrap();
             assert!(free.is_some(), "free for phase {phase}");
         }
     }

@@ -10,7 +10,7 @@ use leasehold::admin::{LockView, Page, Query};
 use leasehold::store::{Acquired, Claim, ClaimId, Held, Name, Renewal, Revoked, Store};
 use leasehold::stores::memory::{MemoryStore, Verb};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{ErrorKind, FencingToken, Locks, Mode, Released, Result, clock, connect};
+use leasehold::{ErrorKind, FencingToken, Locks, Mode, NoneIfBusy, Released, Result, clock, connect};
 use leasehold_chaos::servers::RedisServer;
 
 use crate::support::faults::ms;
@@ -230,7 +230,7 @@ async fn redis_keeps_the_limit_and_distinct_tokens_under_contention_and_clock_sk
             tokio::spawn(async move {
                 let mut tokens = Vec::new();
                 for _ in 0..10 {
-                    let guard = mutex.lock_for(ms(60_000)).await.unwrap().unwrap();
+                    let guard = mutex.lock_for(ms(60_000)).await.unwrap();
                     assert!(inside.fetch_add(1, SeqCst) < limit);
                     guard.ttl().await.unwrap();
                     tokens.push(guard.fencing_token());
@@ -253,7 +253,7 @@ async fn redis_with_excessive_clock_skew_rejects_a_reader_and_keeps_nothing() {
     for (side, name) in [(0, "a"), (1, "b")] {
         servers[side].set_clock_offset(7_200_000_000);
         servers[1 - side].set_clock_offset(0);
-        let error = locks.rw_lock(name).try_read().await.unwrap_err();
+        let error = locks.rw_lock(name).try_read().await.none_if_busy().unwrap_err();
         assert!(error.kind() == ErrorKind::Rejected && error.to_string().contains("clocks"), "{error}");
         assert_eq!(locks.show(name).await.unwrap().holder, None);
     }

@@ -6,7 +6,7 @@ use leasehold::admin::Query;
 use leasehold::store::Name;
 use leasehold::stores::memory::{MemoryStore, Verb};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{ErrorKind, Locks, Loss, Owner, Released, Status, clock, connect};
+use leasehold::{ErrorKind, Locks, Loss, NoneIfBusy, Owner, Released, Status, clock, connect};
 use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::servers::RedisServer;
 
@@ -24,7 +24,7 @@ async fn each_name_uses_one_node_and_listing_covers_all() {
     for n in 0..40 {
         guards.push(locks.mutex(format!("n{n:02}")).ttl(ms(5000)).lock().await.unwrap());
         assert!(
-            again.mutex(format!("n{n:02}")).try_lock().await.unwrap().is_none(),
+            again.mutex(format!("n{n:02}")).try_lock().await.none_if_busy().unwrap().is_none(),
             "node order does not matter"
         );
     }

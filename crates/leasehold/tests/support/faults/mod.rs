@@ -81,7 +81,7 @@ pub fn lock(mutex: &Mutex) -> Guard {
 
 /// Like [`lock`], but panics after 20 seconds.
 pub fn lock_soon(mutex: &Mutex) -> Guard {
-    block_on(mutex.lock_for(ms(20_000))).unwrap().expect("the lock is free before a default lease could end")
+    block_on(mutex.lock_for(ms(20_000))).expect("the lock is free before a default lease could end")
 }
 
 /// A thread that is queued for a lock.

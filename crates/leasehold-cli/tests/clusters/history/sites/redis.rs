@@ -1,5 +1,6 @@
 //! Sentinel, Cluster and a quorum. Their servers lose their locks in a restart, except in a quorum without a grace period.
 
+use leasehold::NoneIfBusy;
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::network::{Host, Network};
 use leasehold_chaos::sentinel::{Deployment, Layout, MASTER};
@@ -188,7 +189,7 @@ impl Topology for Quorum {
     fn settle(&mut self) {
         let grants = |node: &&RedisServer| {
             let locks = block_on(leasehold::connect(&(node.url() + &self.grace.after("?"))));
-            locks.is_ok_and(|locks| block_on(locks.mutex("settled").try_lock()).is_ok())
+            locks.is_ok_and(|locks| block_on(locks.mutex("settled").try_lock()).none_if_busy().is_ok())
         };
         within(SETTLE_TIMEOUT, "every node grants locks", || self.nodes.iter().filter(grants).count() == 3);
     }
