@@ -163,10 +163,8 @@ fn rivals_on_a_changing_ring_do_not_find_each_other_busy_while_the_new_node_is_i
     on_nodes(async |[old, new], process| {
         new.flush();
         let mutexes = [(); 4].map(|()| mutex(&process));
-        let tries =
-            join_all(mutexes.iter().map(|mutex| mutex.try_lock().map(NoneIfBusy::none_if_busy))).await;
-        let waits =
-            join_all(mutexes.iter().map(|mutex| mutex.lock_for(secs(2)).map(NoneIfBusy::none_if_busy))).await;
+        let tries = join_all(mutexes.iter().map(Mutex::try_lock)).await;
+        let waits = join_all(mutexes.iter().map(|mutex| mutex.lock_for(secs(2)))).await;
         for outcome in tries.into_iter().chain(waits) {
             assert!(outcome.unwrap_err().grace_left().is_some());
         }
@@ -263,11 +261,10 @@ fn wait_that_ends_in_a_grace_is_an_error_even_after_an_outage() {
             let waits = async {
                 // The first local waiter has the turn, the second never gets it, and the third inherits it.
                 let waits = [(&plain, 4), (&local, 2), (&local, 1), (&local, 4)];
-                let waits =
-                    waits.map(|(mutex, limit)| mutex.lock_for(secs(limit)).map(NoneIfBusy::none_if_busy));
-                let (single, set) =
-                    join(join_all(waits), set.lock_for(secs(4)).map(NoneIfBusy::none_if_busy)).await;
+                let waits = waits.map(|(mutex, limit)| mutex.lock_for(secs(limit)));
+                let (single, set) = join(join_all(waits), set.lock_for(secs(4))).await;
                 for error in single.into_iter().map(Result::unwrap_err).chain([set.unwrap_err()]) {
+                    assert_ne!(error.kind(), ErrorKind::Busy);
                     assert!(has_outage || error.grace_left().is_some(), "{error}");
                 }
             };
@@ -323,11 +320,8 @@ fn rivals_do_not_find_each_other_busy_while_a_replica_is_missing() {
         let script = process.run(async move |process| {
             sentinel.shard.stall_replication();
             let mutexes = [(); 3].map(|()| mutex(&process).wait_for_store(true));
-            let tries =
-                join_all(mutexes.iter().map(|mutex| mutex.try_lock().map(NoneIfBusy::none_if_busy))).await;
-            let waits =
-                join_all(mutexes.iter().map(|mutex| mutex.lock_for(GRACE * 2).map(NoneIfBusy::none_if_busy)))
-                    .await;
+            let tries = join_all(mutexes.iter().map(Mutex::try_lock)).await;
+            let waits = join_all(mutexes.iter().map(|mutex| mutex.lock_for(GRACE * 2))).await;
             for outcome in tries.into_iter().chain(waits) {
                 assert!(outcome.unwrap_err().to_string().contains("replicas did not confirm"));
             }
@@ -399,12 +393,9 @@ fn handle_outlasts_a_clean_restart_while_it_is_taken_over() {
                 node.restart_from(node.snapshot(), secs(1));
             }
             sleep(GRACE / 2).await;
-            let (heir, rival) = join(
-                mutex(&process).take_over(&handle),
-                mutex(&process).lock_for(GRACE * 2).map(NoneIfBusy::none_if_busy),
-            )
-            .await;
-            assert!(heir.unwrap().status() == Status::Held && rival.unwrap().is_none());
+            let (heir, rival) =
+                join(mutex(&process).take_over(&handle), mutex(&process).lock_for(GRACE * 2)).await;
+            assert!(heir.unwrap().status() == Status::Held && rival.none_if_busy().unwrap().is_none());
         });
     }
     check::<1>(1);

@@ -12,7 +12,7 @@ use leasehold::clock::host::Branch;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::keyed::KeyedLocks;
 use leasehold::store::Name;
-use leasehold::{ErrorKind, Fairness, Mode, Mutex, NoneIfBusy, Owner, Retry};
+use leasehold::{ErrorKind, Fairness, Guard, Mode, Mutex, NoneIfBusy, Owner, Retry};
 use leasehold_sim::network::Direction::Down;
 use leasehold_sim::network::Fate::{Lost, Slow};
 use leasehold_sim::network::{self, connections};
@@ -32,6 +32,10 @@ const SHARED: usize = 2;
 /// The first process gets a caller every 20 ms, so that ten wait at a time.
 async fn flood(fleet: &Fleet, span: Range<u64>) -> Vec<Call> {
     join_all(span.step_by(20).map(|at| fleet.call(0, at, LIMIT, 1))).await
+}
+
+async fn within_limit(mutex: Mutex) -> leasehold::Result<Option<Guard>> {
+    mutex.lock_for(ms(LIMIT)).await.none_if_busy()
 }
 
 fn claims_so_far() -> usize {
@@ -173,11 +177,8 @@ fn claims_of_two(change: fn(Mutex) -> Mutex) -> usize {
     let added = Rc::new(std::cell::Cell::new(0));
     let result = added.clone();
     during_a_flood(700, async move |fleet| {
-        let call = |_| {
-            fleet.call_with(0, SETTLED + 50, 0, async move |mutex| {
-                change(mutex).lock_for(ms(LIMIT)).await.none_if_busy()
-            })
-        };
+        let call =
+            |_| fleet.call_with(0, SETTLED + 50, 0, async move |mutex| within_limit(change(mutex)).await);
         added.set(join(join_all((0..2).map(call)), fleet.queued_at(SETTLED + 90)).await.1 - SHARED);
     });
     result.get()
@@ -211,11 +212,7 @@ fn is_held_back(store: &'static str, change: fn(Mutex) -> Mutex) -> bool {
         } else {
             Box::new(fleet.hold().await)
         };
-        let call = |at| {
-            fleet.call_with(0, at, 0, async move |mutex| {
-                change(mutex).lock_for(ms(LIMIT)).await.none_if_busy()
-            })
-        };
+        let call = |at| fleet.call_with(0, at, 0, async move |mutex| within_limit(change(mutex)).await);
         // The first come too close together to show that the holder is slow.
         let times = [0].into_iter().chain([20; 9]).chain([LIMIT + 15; 5]);
         assert_eq!(served_and_busy(&join_all(times.map(call)).await), (0, 15));
@@ -285,11 +282,7 @@ fn beside_a_flood(gap: u64, change: fn(Mutex) -> Mutex, check: fn(&[&Call], &[&C
     holding_back(async move {
         let fleet = Fleet::start("memory", 2, 0, 1).await;
         let flood = join_all((0..600).map(|n| fleet.call(0, 5 * n, LIMIT, 20)));
-        let call = |n| {
-            fleet.call_with(1, gap * n, 20, async move |mutex| {
-                change(mutex).lock_for(ms(LIMIT)).await.none_if_busy()
-            })
-        };
+        let call = |n| fleet.call_with(1, gap * n, 20, async move |mutex| within_limit(change(mutex)).await);
         let (flood, others) = join(flood, join_all((0..3000 / gap).map(call))).await;
         let [flood, others] =
             [&flood, &others].map(|all| all.iter().filter(|it| it.began > 1000).collect::<Vec<_>>());
@@ -428,9 +421,7 @@ fn grant_that_is_read_late_does_not_make_a_later_caller_busy() {
 fn failed_renewal_of_an_old_grant_does_not_make_a_later_caller_busy() {
     holding_back(async {
         let fleet = Fleet::start("memory", 1, 0, 1).await;
-        let lock = async |mutex: Mutex| {
-            mutex.ttl(ms(240)).wait_for_store(true).lock_for(ms(LIMIT)).await.none_if_busy()
-        };
+        let lock = async |mutex: Mutex| within_limit(mutex.ttl(ms(240)).wait_for_store(true)).await;
         // An outage gathers a crowd, although the lock is free.
         network::take_down(servers()[0], ms(230));
         let neglected = join_all((0..8).map(|_| {
@@ -626,9 +617,7 @@ fn cancelled_callers_leave_nothing_in_the_store_or_in_memory() {
         let crowds = || format!("{:?}", fleet.processes[0].locks).contains("Crowds(1)");
         let cancel_at_500 = |at: u64| {
             fleet.call_with(0, at, 0, async move |mutex| {
-                timeout_at(now().plus(ms(500 - at)), mutex.lock_for(ms(LIMIT)).map(NoneIfBusy::none_if_busy))
-                    .await
-                    .unwrap_or(Ok(None))
+                timeout_at(now().plus(ms(500 - at)), within_limit(mutex)).await.unwrap_or(Ok(None))
             })
         };
         let observer = async { (fleet.queued_at(490).await, crowds()) };

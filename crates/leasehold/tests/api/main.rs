@@ -7,6 +7,7 @@ mod support;
 mod abandoned;
 mod blocking_in_async;
 mod blocking_methods;
+mod busy;
 mod common;
 mod connect;
 mod conversions;

@@ -216,50 +216,39 @@ fn links_and_anchors_are_parsed() {
     assert_eq!(target("docs/a.md", "#c"), ("docs/a.md".into(), Some("c".into())));
 }
 
-/// The public methods that return `None` for a busy lock: the start of a call, and their documentation.
-fn optional_guard_methods() -> Vec<(String, String)> {
-    let mut methods = Vec::new();
-    for file in files("crates/leasehold/src/api", ".rs") {
-        for item in read(&file).split("\n\n") {
-            let signature = item.split_once("\n    pub ").and_then(|(_, rest)| rest.split('{').next());
-            if let Some(signature) = signature.filter(|it| it.contains("Result<Option<Guard")) {
-                let name = signature.split_once("fn ").unwrap().1.split(['(', '<']).next().unwrap();
-                methods.push((format!(".{name}("), item.to_owned()));
-            }
-        }
-    }
-    assert!(methods.len() >= 28, "{}", methods.len());
-    methods
-}
-
+/// With an `Option`, `let _guard = mutex.try_lock().await?;` would compile, and continue without the lock.
 #[test]
-fn methods_that_return_none_for_a_busy_lock_warn_about_it() {
-    let mut methods = optional_guard_methods();
-    methods.retain(|(_, docs)| !docs.contains("`Some`"));
-    assert!(methods.is_empty(), "these must say to match on the `Some`: {methods:#?}");
+fn no_public_function_returns_an_optional_guard() {
+    let mut signatures = Vec::new();
+    for file in files("crates/leasehold/src", ".rs") {
+        let text = read(&file);
+        let functions = text.split("pub fn ").skip(1).chain(text.split("pub async fn ").skip(1));
+        signatures.extend(functions.map(|rest| rest.split('{').next().unwrap().to_owned()));
+    }
+    assert!(signatures.iter().filter(|it| it.contains("Result<Guard")).count() >= 28);
+    signatures.retain(|it| it.contains("Option<Guard"));
+    assert!(signatures.is_empty(), "{signatures:#?}");
 }
 
-/// Whether a line ignores the `None` with which one of `methods` reports a busy lock.
-fn ignores_busy_lock(line: &str, methods: &[(String, String)]) -> bool {
+/// Whether a line ignores the `None` that `none_if_busy` returns.
+fn ignores_busy_lock(line: &str) -> bool {
     let line = line.trim_start().trim_start_matches("///").trim_start_matches("//!").trim_start();
-    // Skip prose that warns about this mistake.
+    // Skip prose.
     if line.contains('`') {
         return false;
     }
-    let Some(call) = methods.iter().find_map(|(call, _)| line.find(call)) else {
-        return false;
-    };
+    let Some((_, rest)) = line.split_once(".none_if_busy()") else { return false };
     let binds = line.strip_prefix("let ").is_some_and(|rest| !rest.starts_with("Some("));
     let is_checked = [".is_some()", ".is_none()", ".unwrap().unwrap()", ".expect("]
         .iter()
-        .any(|check| line[call..].contains(check));
+        .any(|check| rest.contains(check));
     let discards = (line.ends_with("?;") || line.ends_with(".unwrap();")) && !line.starts_with("let ");
     line.contains("if let Ok(") || discards || binds && !is_checked
 }
 
 #[test]
 fn examples_handle_a_busy_lock() {
-    let (methods, mut found) = (optional_guard_methods(), Vec::new());
+    let mut found = Vec::new();
     let mut examples = pages();
     examples.extend(files("crates/leasehold/examples", ".rs"));
     let sources = files("crates/leasehold/src", ".rs");
@@ -270,7 +259,7 @@ fn examples_handle_a_busy_lock() {
             text.lines().enumerate().filter(|(_, line)| !is_source || line.trim_start().starts_with("//"));
         found.extend(
             lines
-                .filter(|(_, line)| ignores_busy_lock(line, &methods))
+                .filter(|(_, line)| ignores_busy_lock(line))
                 .map(|(at, line)| format!("{file}:{}: {line}", at + 1)),
         );
     }
@@ -278,34 +267,24 @@ fn examples_handle_a_busy_lock() {
 }
 
 #[test]
-fn unchecked_try_lock_is_detected() {
-    let methods = optional_guard_methods();
+fn unchecked_none_is_detected() {
     for bad in [
-        "let _guard = report.lock_for(SECOND).await?;",
-        "/// let guard = report.try_lock().await?;",
-        "    if let Ok(_guard) = report.try_lock().await {",
-        "//! report.try_lock().await?;",
-        "report.try_lock()?;",
-        "report.lock_for(SECOND).unwrap();",
-        "let _guard = prices.try_read().await?;",
-        "prices.write_for(SECOND)?;",
-        "let _permits = pool.try_acquire_many(2)?;",
-        "if let Ok(_permit) = pool.acquire_for(SECOND).await {",
-        "let _term = election.try_campaign().await?;",
-        "election.campaign_for(SECOND).await?;",
+        "let _guard = report.lock_for(SECOND).await.none_if_busy()?;",
+        "/// let guard = report.try_lock().await.none_if_busy()?;",
+        "    if let Ok(_guard) = report.try_lock().await.none_if_busy() {",
+        "//! report.try_lock().await.none_if_busy()?;",
+        "report.lock_for(SECOND).none_if_busy().unwrap();",
     ] {
-        assert!(ignores_busy_lock(bad, &methods), "{bad}");
+        assert!(ignores_busy_lock(bad), "{bad}");
     }
     for good in [
-        "let Some(_guard) = report.lock_for(SECOND).await? else { return Ok(()) };",
-        "if let Some(_guard) = report.try_lock().await? {",
-        "assert!(report.try_lock().await?.is_none());",
-        "let free = report.try_lock().await?.is_some();",
-        "let _guard = report.lock().await?;",
-        "let Some(_guard) = prices.try_write()? else { return Ok(()) };",
-        "let _permit = pool.acquire().await?;",
+        "let Some(_guard) = report.lock_for(SECOND).await.none_if_busy()? else { return Ok(()) };",
+        "if let Some(_guard) = report.try_lock().await.none_if_busy()? {",
+        "assert!(report.try_lock().await.none_if_busy()?.is_none());",
+        "let free = report.try_lock().await.none_if_busy()?.is_some();",
+        "let _guard = report.try_lock().await?;",
     ] {
-        assert!(!ignores_busy_lock(good, &methods), "{good}");
+        assert!(!ignores_busy_lock(good), "{good}");
     }
 }
 

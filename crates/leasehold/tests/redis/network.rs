@@ -29,7 +29,9 @@ fn lock_and_unlock_take_two_commands_and_two_round_trips() {
     // A failed `try_lock` and a dropped guard also cost one command each.
     proxy.forget();
     let guard = lock(&mutex);
-    assert!(block_on(mutex.try_lock()).none_if_busy().unwrap().is_none());
+    let busy = block_on(mutex.try_lock()).unwrap_err();
+    assert_eq!(busy.kind(), ErrorKind::Busy);
+    assert!(busy.to_string().contains(&format!("token {}", guard.fencing_token())), "{busy}");
     drop(guard);
     block_on(locks.close());
     assert_eq!((proxy.count(acquires("a")), proxy.count(releases("a")), proxy.commands().len()), (2, 1, 3));

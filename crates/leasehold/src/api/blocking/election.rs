@@ -15,7 +15,7 @@ use crate::types::{Holder, Result};
 /// # let locks = leasehold::blocking::connect("memory:")?;
 /// let election = locks.election("scheduler");
 /// let _term = election.campaign()?;
-/// assert!(election.try_campaign()?.is_none());
+/// assert_eq!(election.try_campaign().unwrap_err().kind(), leasehold::ErrorKind::Busy);
 /// # Ok::<(), leasehold::Error>(())
 /// ```
 #[derive(Clone, Debug)]

@@ -13,7 +13,7 @@ use crate::types::{Handle, Mode, NoneIfBusy, Result};
 /// # let locks = leasehold::blocking::connect("memory:")?;
 /// let bill = locks.mutex("bill");
 /// let guard = bill.lock()?;
-/// assert!(bill.try_lock()?.is_none());
+/// assert_eq!(bill.try_lock().unwrap_err().kind(), leasehold::ErrorKind::Busy);
 /// # Ok::<(), leasehold::Error>(())
 /// ```
 #[derive(Clone, Debug)]

@@ -15,7 +15,7 @@ use crate::types::Result;
 /// # let locks = leasehold::blocking::connect("memory:")?;
 /// let prices = locks.rw_lock("prices");
 /// let _reader = prices.read()?;
-/// assert!(prices.try_write()?.is_none());
+/// assert_eq!(prices.try_write().unwrap_err().kind(), leasehold::ErrorKind::Busy);
 /// # Ok::<(), leasehold::Error>(())
 /// ```
 #[derive(Clone, Debug)]

@@ -14,7 +14,7 @@ use crate::types::{NoneIfBusy, Result};
 /// # let locks = leasehold::blocking::connect("memory:")?;
 /// let resizing = locks.semaphore("resize", 2);
 /// let _permits = [resizing.acquire()?, resizing.acquire()?];
-/// assert!(resizing.try_acquire()?.is_none());
+/// assert_eq!(resizing.try_acquire().unwrap_err().kind(), leasehold::ErrorKind::Busy);
 /// # Ok::<(), leasehold::Error>(())
 /// ```
 #[derive(Clone, Debug)]

@@ -18,7 +18,7 @@ use crate::types::{FencingToken, Mode, Name, NoneIfBusy, Released, Result};
 /// ```
 /// # let locks = leasehold::blocking::connect("memory:")?;
 /// let guards = locks.all(["a", "b"]).lock()?;
-/// assert!(locks.mutex("a").try_lock()?.is_none());
+/// assert_eq!(locks.mutex("a").try_lock().unwrap_err().kind(), leasehold::ErrorKind::Busy);
 /// # Ok::<(), leasehold::Error>(())
 /// ```
 #[derive(Clone, Debug)]

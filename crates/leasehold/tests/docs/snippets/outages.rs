@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use futures_util::future::join3;
 use leasehold::testing::World;
-use leasehold::{ErrorKind, Locks, NoneIfBusy};
+use leasehold::{ErrorKind, Locks};
 
 use crate::ledger::Ledger;
 use crate::sweep::{self, Event};
@@ -29,9 +29,9 @@ async fn refresh(
     rebuild: impl Future<Output = anyhow::Result<()>> + Send + 'static,
 ) -> anyhow::Result<()> {
     let page = locks.mutex("lock:front-page").max_hold(Duration::from_secs(30)); // in case a rebuild hangs
-    match page.lock_for(Duration::from_millis(200)).await.none_if_busy() {
-        Ok(Some(guard)) => guard.spawn(async move |_held| rebuild.await).await,
-        Ok(None) => Ok(()), // another replica is rebuilding it
+    match page.lock_for(Duration::from_millis(200)).await {
+        Ok(guard) => guard.spawn(async move |_held| rebuild.await).await,
+        Err(error) if error.kind() == ErrorKind::Busy => Ok(()), // another replica is rebuilding it
         Err(error) if error.is_transient() || error.has_passing_cause() => {
             // Without the lock, several callers can rebuild at once.
             tracing::warn!(%error, "rebuilding the page without its lock");
@@ -73,7 +73,7 @@ async fn second_recipe_works_while_redis_is_full() -> anyhow::Result<()> {
     let server = leasehold_chaos::servers::RedisServer::rented();
     let locks = leasehold::connect(&server.url()).await?;
     server.command(&["SETRANGE", "filler", "40000000", "x"]);
-    let refused = locks.mutex("other").try_lock().await.none_if_busy();
+    let refused = locks.mutex("other").try_lock().await;
     assert!(refused.is_err_and(|error| error.kind() == ErrorKind::Rejected));
     let page = Ledger::new(locks.clone());
     refresh(&locks, page.clone().write_once()).await?;

@@ -7,8 +7,8 @@ use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use leasehold::Locks;
 use leasehold::once::{Outcome, Schedule};
-use leasehold::{Locks, NoneIfBusy};
 
 async fn send_reports(locks: &Locks, send: impl AsyncFn() -> io::Result<()>) -> leasehold::Result<()> {
     let schedule = Schedule::cron("*/5 * * * *")?.time_zone("Europe/Berlin")?;
@@ -40,14 +40,10 @@ async fn main() -> leasehold::Result<()> {
     // Waits for the lock, runs the work and releases. Losing the lock cancels the work.
     backup.run(async |held| println!("the backup runs, with token {}", held.fencing_token())).await?;
 
-    // Or use a guard. A busy lock is not an error.
-    match backup.try_lock().await.none_if_busy()? {
-        Some(guard) => {
-            println!("held for at least {:?}", guard.remaining());
-            guard.unlock().await?; // reports whether it was still held; dropping also releases
-        }
-        None => println!("the lock is busy"),
-    }
+    // Or use a guard. This fails if the lock is busy.
+    let guard = backup.try_lock().await?;
+    println!("held for at least {:?}", guard.remaining());
+    guard.unlock().await?; // reports whether it was still held; dropping also releases
     Ok(())
 }
 
@@ -56,12 +52,33 @@ fn first_program_succeeds() -> leasehold::Result<()> {
     main()
 }
 
+async fn back_up_unless_busy(backup: &leasehold::Mutex) -> leasehold::Result<()> {
+    use leasehold::NoneIfBusy;
+
+    match backup.try_lock().await.none_if_busy()? {
+        Some(guard) => println!("the backup runs, with token {}", guard.fencing_token()),
+        None => println!("another replica is running the backup"),
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn busy_backup_is_skipped_but_other_errors_are_not() -> leasehold::Result<()> {
+    let locks = leasehold::connect("memory:").await?;
+    let backup = locks.mutex("nightly-backup");
+    back_up_unless_busy(&backup).await?;
+    let _guard = backup.try_lock().await?;
+    back_up_unless_busy(&backup).await?;
+    assert!(back_up_unless_busy(&locks.mutex("")).await.is_err());
+    Ok(())
+}
+
 #[test]
 fn blocking_api_needs_no_executor() -> leasehold::Result<()> {
     let locks = leasehold::blocking::connect("memory:")?;
     let guard = locks.mutex("nightly-backup").lock()?;
     guard.unlock()?;
-    assert!(locks.mutex("nightly-backup").try_lock().none_if_busy()?.is_some());
+    assert!(locks.mutex("nightly-backup").try_lock().is_ok());
     Ok(())
 }
 

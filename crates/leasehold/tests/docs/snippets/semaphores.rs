@@ -1,6 +1,6 @@
 //! The code of `docs/reference/semaphores.md`.
 
-use leasehold::{NoneIfBusy, Owner, Status};
+use leasehold::{ErrorKind, Owner, Status};
 
 #[tokio::test]
 async fn permits_are_counted() -> leasehold::Result<()> {
@@ -8,7 +8,7 @@ async fn permits_are_counted() -> leasehold::Result<()> {
     let resizing = locks.semaphore("resize", 4);
     let thumbnail = resizing.acquire().await?;
     let video = resizing.acquire_many(3).await?; // all three or none
-    assert!(resizing.try_acquire().await.none_if_busy()?.is_none());
+    assert_eq!(resizing.try_acquire().await.unwrap_err().kind(), ErrorKind::Busy);
 
     thumbnail.unlock().await?;
     resizing.run(async |permit| println!("resizing with token {}", permit.fencing_token())).await?;
@@ -21,7 +21,7 @@ async fn readers_share_and_the_writer_follows() -> leasehold::Result<()> {
     let locks = leasehold::connect("memory:").await?;
     let prices = locks.rw_lock("prices");
     let (report, export) = (prices.read().await?, prices.read().await?);
-    assert!(prices.try_write().await.none_if_busy()?.is_none());
+    assert_eq!(prices.try_write().await.unwrap_err().kind(), ErrorKind::Busy);
 
     let last_read = export.fencing_token();
     drop((report, export));

@@ -8,7 +8,7 @@ const FRONT_PAGE: &str = "crates/leasehold/src/lib.rs";
 /// All that a fragment may call. Anything else counts as a write.
 const HARMLESS: &str = "Err Ok Some and_then at_most beyond_grace changed clone close connect election \
     exponential fairness fencing_token from_millis from_secs kind leak lock main max_queue max_wait mutex new \
-    observe parse post println! remaining renew retry route run serve timeout try_lock ttl unlock \
+    none_if_busy observe parse post println! remaining renew retry route run serve timeout try_lock ttl unlock \
     with_graceful_shutdown with_jitter with_state";
 
 struct Block {
