@@ -25,6 +25,7 @@ use leasehold_sim::stores::redis::Redis;
 use leasehold_sim::{checks, scripted};
 
 use crate::claims::{claim, nodes, on, quorum, take};
+use crate::default_grace::on_redis;
 
 #[test]
 fn waiters_pause_and_give_up_while_the_new_node_of_a_changing_ring_is_down() {
@@ -261,5 +262,19 @@ fn local_waiter_with_slow_retries_does_not_keep_a_free_lock_from_others_after_an
             assert!(mutex.lock_for(ms(500)).await.none_if_busy().unwrap().is_some());
         };
         Box::pin(join(slow, others)).await;
+    });
+}
+
+#[test]
+fn old_failure_to_connect_says_nothing_about_a_new_attempt() {
+    on_redis(async |redis, process| {
+        let mutex = process.locks.mutex("a");
+        network::take_down(redis.0.machine, secs(1));
+        sleep(ms(5)).await;
+        mutex.lock().await.unwrap_err();
+        sleep(secs(60)).await;
+        network::set_distance(process.machine, redis.0.machine, ms(50));
+        let error = mutex.lock_for(ms(20)).await.unwrap_err();
+        assert!(error.to_string().contains("could not connect before the deadline"), "{error}");
     });
 }

@@ -9,6 +9,8 @@ use crate::types::{Error, Reachability};
 
 /// How long a server still counts as silent once nobody is connecting to it. The next call must then really try.
 const MAX_IDLE: Duration = Duration::from_secs(1);
+/// For how long a failure says anything about a new attempt to connect. A waiter in an outage asks more often.
+const MAX_AGE: Duration = Duration::from_millis(2500);
 
 /// The failures of one server since it last answered.
 #[derive(Debug)]
@@ -24,8 +26,8 @@ pub(crate) struct Health {
 #[derive(Debug)]
 struct State {
     answered_at: Option<Instant>,
-    /// The latest failure since then.
-    failure: Option<Error>,
+    /// The latest failure since then, and its time.
+    failure: Option<(Error, Instant)>,
     /// The start and the end of an unbroken series of attempts to connect that have timed out.
     silence: Option<(Instant, Instant)>,
     /// The attempts that are running, and the latest of their deadlines.
@@ -43,7 +45,7 @@ impl Health {
     /// `Down` or `Silent`, if an outage is known.
     pub(crate) fn outage(&self) -> Option<Reachability> {
         let state = locked(&self.state);
-        let failure = state.failure.clone()?;
+        let (failure, _) = state.failure.clone()?;
         // Some stores give up a little early, to name the cause.
         let is_long = |(start, end): (Instant, Instant)| end.since(start) >= self.connect_timeout * 9 / 10;
         if self.current_silence(&state).is_some_and(is_long) {
@@ -87,8 +89,8 @@ impl Health {
     pub(crate) fn timed_out(&self, sent: Instant) {
         let mut state = locked(&self.state);
         if state.answered_at <= Some(sent) && clock::now().since(sent) >= self.timeout * 9 / 10 {
-            state.failure =
-                Some(Error::unavailable("the server has stopped answering").on_store(&self.location));
+            let error = Error::unavailable("the server has stopped answering").on_store(&self.location);
+            state.failure = Some((error, clock::now()));
         }
     }
 
@@ -96,6 +98,9 @@ impl Health {
     pub(crate) fn connecting(self: &Arc<Self>, deadline: Instant) -> Connecting {
         let mut state = locked(&self.state);
         state.silence = self.current_silence(&state);
+        if state.attempts == 0 {
+            state.failure.take_if(|(_, at)| clock::now().since(*at) > MAX_AGE);
+        }
         state.attempts += 1;
         state.attempts_end = state.attempts_end.max(deadline);
         Connecting { health: self.clone(), began: clock::now(), deadline }
@@ -125,7 +130,7 @@ impl Connecting {
         // A refusal needs no remedy, because it is quick.
         let was_slow = end.since(self.began) >= health.timeout / 4;
         state.silence = was_slow.then_some((start, end));
-        state.failure = Some(error.clone().into_unavailable().on_store(&health.location));
+        state.failure = Some((error.clone().into_unavailable().on_store(&health.location), clock::now()));
     }
 }
 
