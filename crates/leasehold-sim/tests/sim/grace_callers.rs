@@ -276,6 +276,18 @@ fn cancelled_call_leaves_its_seat_and_no_claim() {
 }
 
 #[test]
+fn refusal_that_is_read_after_the_period_turns_no_try_away() {
+    as_first_client(async |_, process| {
+        let mutex = process.locks.mutex("a");
+        let (mut first, mut second) = (mutex.try_lock().boxed_local(), mutex.try_lock().boxed_local());
+        assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
+        sleep(PERIOD * 3).await;
+        assert!((&mut first).now_or_never().is_none());
+        assert!(second.await.unwrap().is_some());
+    });
+}
+
+#[test]
 fn call_that_the_store_has_answered_leaves_its_seat() {
     on_redis(async |redis, process| {
         let mutex = process.locks.mutex("a").max_queue(1);

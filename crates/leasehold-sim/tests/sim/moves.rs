@@ -1,7 +1,7 @@
 //! A Redis master that is replaced while it runs, with fixed seeds. Each test needs one of the rules for that.
 
-use leasehold::clock::sleep;
 use leasehold::{Locks, NoneIfBusy, Status};
+use leasehold::clock::{now, sleep, timeout_at};
 use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::moves::Absence::{Down, DownWithoutDns, Removed, Slow};
@@ -147,6 +147,28 @@ fn slow_check_soon_after_a_grace_period_delays_no_call() {
             let began = elapsed();
             assert!(process.locks.mutex("b").try_lock().await.none_if_busy().unwrap().is_some());
             assert!(elapsed() < began + ms(500), "from {began:?} to {:?}", elapsed());
+        });
+        script.await;
+    });
+}
+
+#[test]
+fn slow_check_turns_no_try_away() {
+    scripted(async {
+        let named = Named::start(1, true);
+        named.promote();
+        Named::point_at(named.successor());
+        let process = Process::start(add(named.clone())).await;
+        set_distance(process.machine, named.successor().machine, ms(15));
+        let script = process.run(async |process| {
+            let mutex = process.locks.mutex("a");
+            // This call waits for the grace period, and is never polled again.
+            let mut neglected = Box::pin(mutex.lock());
+            assert!(timeout_at(now().plus(ms(500)), &mut neglected).await.is_none());
+            sleep(secs(20)).await;
+            assert!(process.locks.mutex("b").try_lock().await.unwrap().is_some());
+            sleep(secs(20)).await;
+            assert!(mutex.try_lock().await.unwrap().is_some());
         });
         script.await;
     });

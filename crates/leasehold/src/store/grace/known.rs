@@ -36,9 +36,9 @@ impl KnownGrace {
         (arrived.since(self.met) / CATCH_UP).min(MAX_DELAY)
     }
 
-    /// Whether a call that arrives `now` has to wait for its turn.
+    /// Whether a call that arrives `now` has to wait for its turn. Nobody lines up for a pause.
     pub(crate) fn delays(self, now: Instant) -> bool {
-        now < self.end.plus(self.delay_of(now))
+        !self.is_pause && now < self.end.plus(self.delay_of(now))
     }
 }
 
