@@ -107,8 +107,12 @@ pub(crate) fn delaying_replies(suspend: impl FnOnce()) {
 
 /// A ring or quorum passes its nodes' answers on later. That counts if one has shown the lock in use since `sent`.
 pub(super) fn relayed_use(name: &Name, sent: Duration) {
-    if STATE.with_borrow(|state| state.uses.get(&(Machine::current(), name.clone())) >= Some(&sent)) {
+    let key = (Machine::current(), name.clone());
+    if STATE.with_borrow(|state| state.uses.get(&key) >= Some(&sent)) {
         saw_in_use(name);
+    }
+    if STATE.with_borrow(|state| state.obstacles.get(&key) >= Some(&sent)) {
+        met_obstacle(name);
     }
 }
 

@@ -82,6 +82,9 @@ impl Redis {
         trace!("{:?} loses its data, and has {} keys", self.0.machine, keyspace.entries.len());
         let (tombstones, claims) = (locks::tombstones(&self.0), self.claims());
         checks::losing_data(|| drop(self.0.keyspace.replace(keyspace)));
+        for name in checks::names() {
+            checks::losing_tokens(&name, locks::last_token(&self.0, &name).unsigned_abs());
+        }
         // A late request of these claims takes the lock for a TTL.
         let kept = locks::tombstones(&self.0);
         tombstones.into_iter().filter(|id| !kept.contains(id)).for_each(checks::excuse_leftover);
