@@ -358,6 +358,20 @@ fn reclaim_restores_the_rest_of_an_extended_lease() {
 }
 
 #[test]
+fn reclaim_restores_an_extension_that_the_snapshot_lacks() {
+    for renew in [false, true] {
+        on_redis(async move |redis, process| {
+            let guard = process.locks.mutex("a").ttl(secs(30)).renew(renew).lock().await.unwrap();
+            let snapshot = redis.snapshot();
+            guard.extend(secs(600)).await.unwrap();
+            redis.restart_from(snapshot, Duration::ZERO);
+            sleep(secs(1)).await;
+            assert!(redis.holds(&name())[0].until > secs(570) && guard.remaining() > secs(570));
+        });
+    }
+}
+
+#[test]
 fn grant_that_is_accepted_after_a_restart_is_reclaimed_at_once() {
     for is_renewed in [true, false] {
         on_redis(async move |redis, process| {

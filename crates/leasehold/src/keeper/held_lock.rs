@@ -98,7 +98,7 @@ impl Upkeep {
     /// and how to have the lock renewed at once.
     pub(super) fn note_renewal(&self, held: &Held, now: Instant, recalled: &Arc<Notify>) {
         if let Some(tenure) = &held.tenure {
-            tenure.set_rest(self.lease.valid_until().since(now));
+            tenure.set_lease(self.lease.valid_until().after_boot(), now.after_boot());
             tenure.set_keeper(recalled);
         }
     }
