@@ -7,16 +7,16 @@ use std::time::Duration;
 use leasehold::admin::{Broken, Record};
 use leasehold::clock::{claim_id, sleep};
 use leasehold::store::{Acquired, Claim, Held};
-use leasehold::{Guard, Mode, NoneIfBusy};
+use leasehold::{FencingToken, Guard, Mode, NoneIfBusy};
 use leasehold_sim::backend::{Backend, add};
 use leasehold_sim::checks::{Belief, Believed, breaking};
 use leasehold_sim::machine::elapsed;
-use leasehold_sim::plan::Feature;
+use leasehold_sim::plan::{Feature, Plan};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::stores::STORES;
-use leasehold_sim::stores::redis::{Redis, Sentinel};
-use leasehold_sim::{network, plan_of, scripted, simulate};
+use leasehold_sim::stores::redis::{Redis, Sentinel, Snapshot};
+use leasehold_sim::{network, plan_of, scripted, scripted_by, simulate};
 
 use crate::default_grace::{PERIOD, active, finish, grace_left, is_removed, name, on_redis, restart_empty};
 use crate::setup::holders;
@@ -342,5 +342,40 @@ fn another_database_has_a_channel_of_its_own() {
         assert_eq!(redis.0.flush_channels(), ["leasehold:held:3"]);
         redis.flush();
         assert!(!gets_lock(&rival).await);
+    });
+}
+
+#[test]
+fn flush_does_not_make_a_restarted_server_look_new() {
+    for keeps_data in [true, false] {
+        scripted_by(Plan { is_local: true, ..Plan::faultless() }, async move {
+            let redis = Redis::start();
+            let earlier = active(add(redis.clone())).await;
+            redis.restart_from(if keeps_data { redis.snapshot() } else { Snapshot::default() }, ms(0));
+            sleep(ms(5)).await;
+            assert!(grace_left(&earlier).await > secs(2));
+            redis.flush();
+            assert!(grace_left(&Process::start(earlier.layout.clone()).await).await > secs(2));
+        });
+    }
+}
+
+/// The nodes of a ring keep no clock key, and their tokens can be ahead of the time.
+#[test]
+fn first_grant_after_one_of_a_ring_does_not_look_like_a_flush() {
+    scripted(async {
+        let redis = Redis::start();
+        let other = Process::start(add(redis.clone())).await;
+        redis.0.machine.set_skew(secs(3));
+        let on_node = other.run(async |other| {
+            let claim = Claim::new(name(), claim_id(), secs(60)).with_ballot(FencingToken::new(1));
+            assert!(matches!(other.store.acquire(&claim).await, Ok(Acquired::Granted(_))));
+            other.store.release(&Held::unanswered(&claim)).await.unwrap();
+        });
+        on_node.await;
+        redis.0.machine.set_skew(secs(0));
+        let holder = Holder::renewed(&other, Mode::Exclusive).await;
+        assert_eq!(grace_left(&other).await, Duration::ZERO);
+        holder.finish().await;
     });
 }

@@ -290,7 +290,8 @@ fn stand_in_runs_every_script_like_a_real_server() {
         seeds("redis-quorum", 2);
         seeds("cluster", 3);
     });
-    let names: BTreeSet<_> = calls.iter().map(|call| call.name).collect();
+    // Whether the seeds reach the second marker is a matter of chance.
+    let names: BTreeSet<_> = calls.iter().map(|call| call.name).filter(|name| *name != "past").collect();
     let all = [
         "acquire",
         "announce",

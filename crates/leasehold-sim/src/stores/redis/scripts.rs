@@ -106,6 +106,7 @@ fn name_of(text: &[u8]) -> &'static str {
     match String::from_utf8_lossy(text).lines().find_map(|line| line.strip_prefix("-- leasehold: ")) {
         Some("start_grace" | "read_grace") => "grace",
         Some("default_grace") => "default_grace",
+        _ if text.starts_with(b"return 1 -- leasehold") && text.ends_with(b"is not new") => "past",
         _ if text.starts_with(b"return 1 -- leasehold") => "marker",
         own => NAMES.into_iter().find(|name| own == Some(name)).unwrap_or("script"),
     }
@@ -121,7 +122,8 @@ pub(super) fn load(text: &[u8]) -> Bytes {
     SCRIPTS.with_borrow_mut(|scripts| {
         scripts.entry(digest.clone()).or_insert_with(|| {
             let name = name_of(text);
-            Script { name, text: text.into(), compiled: (name != "marker").then(|| compile(name, text)) }
+            let compiled = (!matches!(name, "marker" | "past")).then(|| compile(name, text));
+            Script { name, text: text.into(), compiled }
         });
     });
     digest

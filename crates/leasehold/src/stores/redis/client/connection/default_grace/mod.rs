@@ -11,7 +11,7 @@
 //! | `permission` | refuses the claims of a new client whose user lacks a permission for the period |
 //! | `watch` | keeps asking on behalf of holders that seldom renew |
 //! | `inspect` | reads the state of the period without starting one |
-//! | `marker` | remembers a finished period in the server's script cache |
+//! | `marker` | remembers a period in the server's script cache |
 //! | `record` | calls the script, and interprets its replies and errors |
 //!
 //! A `slot` in these files is that of any lock on the cluster node. It matters only if the map gives the node none, or
