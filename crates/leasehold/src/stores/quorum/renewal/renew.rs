@@ -139,8 +139,9 @@ async fn renew_at(node: Arc<Node>, locks: Vec<Lock>) -> Vec<(usize, Result<Renew
         let Some(attempt) = attempt else { continue };
         // A reclaim counts only within the node's own lease. After that lease, the node may have granted the
         // lock to another claim and forgotten that grant too.
-        if reply.is_ok() && held.tenure_in(Stage::Held).is_some() && attempt.has_lapsed(node.index) {
-            *reply = Ok(Renewal::Lost);
+        let is_guarded = held.tenure_in(Stage::Held).is_some();
+        if matches!(reply, Ok(Renewal::Renewed(_))) && is_guarded && attempt.has_lapsed(node.index) {
+            *reply = Err(Loss::Expired.into());
         }
         match *reply {
             Ok(Renewal::Renewed(left)) => attempt.record_lease(node.index, sent, left),
