@@ -22,7 +22,7 @@ use crate::stores::servers::assert_has;
 /// A sentinel polls the servers every ten seconds, and waits for about as long before it demotes one.
 pub(super) const ROLE_CHANGE: Duration = Duration::from_secs(90);
 
-const PAGE: &str = "docs/reference/stores/redis.md";
+const PAGE: &str = "docs/reference/stores/redis-admin.md";
 
 const CHANGE: Procedure = &[
     ("hide-events", &["every sentinel", "`ACL SETUSER watch "]),

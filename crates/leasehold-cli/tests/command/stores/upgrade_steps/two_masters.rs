@@ -15,8 +15,8 @@ use crate::common::{TestEnv, eventually, json_lines, text};
 use crate::manual::steps::{Procedure, steps};
 use crate::stores::servers::assert_has;
 
-const PAGE: &str = "docs/reference/stores/sentinel.md";
-pub(super) const LINK: &str = "sentinel.md#repair-two-masters";
+const PAGE: &str = "docs/reference/stores/redis-admin.md";
+pub(super) const LINK: &str = "#repair-two-masters";
 
 const REPAIR: Procedure = &[
     ("stop-clients", &["Stop", "holders"]),
