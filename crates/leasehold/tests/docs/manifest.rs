@@ -102,6 +102,10 @@ fn published_packages_are_complete() {
             assert!(files.lines().any(|line| line == file), "{name} has no {file}");
         }
         assert!(!files.contains("tests/"), "{name} has tests that cannot run elsewhere");
+        // The other pages link to the manual, which no crate has.
+        let pages: Vec<_> = files.lines().filter(|file| file.rsplit('.').next() == Some("md")).collect();
+        let contract = (name == "leasehold").then_some("src/store/contract.md");
+        assert_eq!(pages, ["README.md"].into_iter().chain(contract).collect::<Vec<_>>(), "{name}");
     }
 }
 
