@@ -29,23 +29,27 @@ struct RenewalTally {
     failures: Vec<(usize, String)>,
     /// The reply of a node that has given the lock up for a cause of its own. It explains a loss.
     given_up: Option<Error>,
+    /// Whether a node has said that it no longer has the lock.
+    is_removed: bool,
     reply: Option<Result<Renewal>>,
 }
 
 impl RenewalTally {
     fn record(&mut self, index: usize, reply: Result<Renewal>, majority: usize, nodes: usize) {
-        let is_lost = Loss::in_reply(&reply).is_some();
+        let loss = Loss::in_reply(&reply);
         match reply {
             Ok(Renewal::Renewed(left)) => {
                 self.left.push(left);
                 self.renewed_at.push(index);
             }
-            Err(error) if !is_lost => self.failures.push((index, error.brief())),
+            Err(error) if loss.is_none() => self.failures.push((index, error.brief())),
             lost => {
                 self.missing += 1;
                 self.lost_at.push(index);
-                if let Err(cause) = lost {
-                    self.given_up = Some(cause);
+                match lost {
+                    Err(_) if loss == Some(Loss::Expired) && self.given_up.is_some() => {}
+                    Err(cause) => self.given_up = Some(cause),
+                    Ok(_) => self.is_removed = true,
                 }
             }
         }
@@ -81,7 +85,10 @@ impl RenewalTally {
         if let Some(left) = nth_largest(&self.left, majority - 1) {
             self.reply = Some(Ok(Renewal::Renewed(left)));
         } else if self.missing > nodes - majority {
-            self.reply = Some(self.given_up.take().map_or(Ok(Renewal::Lost), Err));
+            let reply = self.given_up.take().map_or(Ok(Renewal::Lost), Err);
+            // One slow node must not hide that the others were broken.
+            let hides_removal = self.is_removed && Loss::in_reply(&reply) == Some(Loss::Expired);
+            self.reply = Some(if hides_removal { Ok(Renewal::Lost) } else { reply });
         }
     }
 }
