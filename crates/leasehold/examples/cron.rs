@@ -2,68 +2,57 @@
 //!
 //! Run `cargo run --example cron -- redis://127.0.0.1:6379`, then add `--without-lock`.
 //!
-//! With the lock, the second host finds a note that the period is done. If the first host had crashed, the
-//! second would run the job instead. Without the lock, neither finds the note and the job runs twice.
+//! With the lock, the second host finds the record of the first one's run. If the first host had crashed, the
+//! second would run the job instead. Without the lock, each host has its own timer, and the job runs twice.
 
 mod common;
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use common::{Outcome, Parent, Role, Worker};
-use leasehold::admin::Record;
 use leasehold::clock;
+use leasehold::once::Schedule;
 
 const HOSTS: u32 = 2;
 const PERIOD: Duration = Duration::from_secs(1);
-const PERIODS: u64 = 3;
-const NAME: &str = "example:cron";
-/// The kind of the note that records the last completed period.
-const DONE: &str = "done";
+const PERIODS: usize = 3;
 
-async fn run_schedule(host: &Worker) -> Outcome {
-    let first = agree_on_first(host).await?;
-    for period in first..first + PERIODS {
-        let start = PERIOD * u32::try_from(period)?;
-        clock::sleep(start.saturating_sub(clock::wall())).await;
-        if !host.with_lock {
-            run_once(host, period).await?;
-            continue;
+async fn run_with_lock(host: &Worker) -> Outcome {
+    // A real job belongs on a server that does not evict its records.
+    let schedule = Schedule::every(PERIOD)?.allow_eviction(true);
+    let is_over = || host.shared.list("runs").is_ok_and(|runs| runs.len() >= PERIODS);
+    // A service would wait for SIGTERM here.
+    let shutdown = async {
+        while !is_over() {
+            clock::sleep(PERIOD / 10).await;
         }
-        // Waits until the other host finishes or its lease expires.
-        let guard = host.locks.mutex(NAME).lock().await?;
-        run_once(host, period).await?;
-        guard.unlock().await?;
+    };
+    let job = host.locks.mutex("example:cron");
+    job.run_on_schedule(&schedule, shutdown, async |held| {
+        if is_over() {
+            return Ok(());
+        }
+        let tick = held.tick().ok_or("a scheduled run has a tick")?;
+        run_job(host, tick.duration_since(UNIX_EPOCH)?.as_secs()).await
+    })
+    .await?;
+    Ok(())
+}
+
+async fn run_without_lock(host: &Worker) -> Outcome {
+    for period in (1..).take(PERIODS) {
+        clock::sleep(PERIOD).await;
+        run_job(host, period).await?;
     }
     Ok(())
 }
 
-/// Runs the job unless it has already run in this period.
-async fn run_once(host: &Worker, period: u64) -> Outcome {
-    let note = host.locks.note(NAME, DONE).await?;
-    let last = note.and_then(|note| note.record.label).map_or(Ok(0), |text| text.parse::<u64>())?;
-    if last >= period {
-        println!("period {period}: host {} finds it done", host.number);
-        return Ok(());
-    }
+async fn run_job(host: &Worker, period: u64) -> Outcome {
     host.shared.pause(&format!("period {period}")).await?;
     host.shared.add("runs", &period.to_string())?;
     println!("period {period}: host {} runs the job", host.number);
-    let record = Record { label: Some(period.to_string()), ..Record::of_this_process() };
-    host.locks.write_note(NAME, DONE, &record, Duration::from_secs(3600)).await?;
     Ok(())
-}
-
-/// The first period that both hosts take part in.
-async fn agree_on_first(host: &Worker) -> Outcome<u64> {
-    let period = clock::wall().as_secs() / PERIOD.as_secs();
-    host.shared.add("periods", &period.to_string())?;
-    host.shared.barrier("all know").await?;
-    let mut latest = 0;
-    for period in host.shared.list("periods")? {
-        latest = latest.max(period.parse()?);
-    }
-    Ok(latest + 1)
 }
 
 fn check_result(mut parent: Parent) -> Outcome<ExitCode> {
@@ -73,14 +62,15 @@ fn check_result(mut parent: Parent) -> Outcome<ExitCode> {
     periods.sort_unstable();
     periods.dedup();
     println!("{} periods had {} runs.", periods.len(), runs.len());
-    let is_correct = u64::try_from(periods.len())? == PERIODS && runs.len() == periods.len();
+    let is_correct = periods.len() == PERIODS && runs.len() == PERIODS;
     Ok(if is_correct { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Outcome<ExitCode> {
     match common::start(HOSTS).await? {
-        Role::Worker(host) => run_schedule(&host).await.map(|()| ExitCode::SUCCESS),
+        Role::Worker(host) if host.with_lock => run_with_lock(&host).await.map(|()| ExitCode::SUCCESS),
+        Role::Worker(host) => run_without_lock(&host).await.map(|()| ExitCode::SUCCESS),
         Role::Parent(parent) => check_result(parent),
     }
 }

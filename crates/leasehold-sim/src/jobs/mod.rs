@@ -3,8 +3,11 @@
 mod check;
 mod copy;
 mod cron;
+mod replica;
 
 use std::cell::{Cell, RefCell};
+use std::fmt::Debug;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -44,6 +47,8 @@ struct Job {
     ticks: Vec<(u32, Duration)>,
     /// The Unix time of each tick, if half of the calls name theirs.
     named_ticks: Option<Vec<Duration>>,
+    /// The Unix times between which replicas run `run_on_schedule`, if any do.
+    replicas: Option<Range<Duration>>,
     /// The Unix time at which each period starts, by the number of its tick.
     starts: Vec<Duration>,
     jitter: Duration,
@@ -76,6 +81,42 @@ impl Job {
         let periods = if self.schedule.cron_line().is_some() { 2 } else { 1 };
         let slack = self.schedule.window() + plan().skew * 2 + secs(1);
         wall() + slack >= self.starts[tick as usize + periods]
+    }
+
+    /// Returns the index of the new call.
+    fn note_call(&self, tick: u32, waits: bool) -> usize {
+        report::update(|report| report.calls += 1);
+        trace!("calls tick {tick} at {:?}", wall());
+        let mut calls = self.calls.borrow_mut();
+        calls.push(Call { tick, waits, made: elapsed(), wall: wall(), ..Call::default() });
+        calls.len() - 1
+    }
+
+    async fn work(&self, index: usize, guard: &Guard) -> Result<(), ()> {
+        let tick = self.calls.borrow()[index].tick;
+        trace!("starts tick {tick}");
+        checks::count_grant();
+        self.start(&mut self.calls.borrow_mut()[index], guard);
+        sleep(self.longest_run.mul_f64(fastrand::f64())).await;
+        let succeeded = !chance(self.failure);
+        trace!("ends tick {tick}");
+        self.calls.borrow_mut()[index].ended = Some((elapsed(), succeeded));
+        succeeded.then_some(()).ok_or(())
+    }
+
+    /// `tick` is that of the call, even if it has run for a later one.
+    fn note_outcome(&self, index: usize, tick: u32, outcome: leasehold::Result<Outcome<impl Debug>>) {
+        trace!("returns from tick {tick}: {outcome:?}");
+        let answer = match outcome {
+            Ok(Outcome::Ran(_)) => Answer::Recorded,
+            Ok(Outcome::Skipped(past)) if past.pause().is_some() => Answer::Paused,
+            Ok(Outcome::Skipped(_)) => Answer::Skipped,
+            Ok(Outcome::Unrecorded(_, error)) | Err(error) => Answer::Failed(error.kind()),
+        };
+        let call = &mut self.calls.borrow_mut()[index];
+        call.answer = Some((elapsed(), answer));
+        call.is_late = self.may_be_forgotten(tick);
+        call.was_undisturbed = checks::was_undisturbed(call.made);
     }
 
     /// Notes that a run has begun. It may count for a later tick than its call, but only if it had to.
@@ -131,6 +172,7 @@ async fn schedule_everywhere(layout: Layout) {
         schedule,
         ticks: (0..TICKS).map(|tick| (tick, first + PERIOD * tick)).collect(),
         named_ticks: None,
+        replicas: None,
         starts: (0..100).map(|tick| boundary + PERIOD * tick).collect(),
         jitter: pick(&[ms(0), ms(60), ms(400)]),
         longest_run: pick(&[ms(10), ms(10), secs(1), secs(1), PERIOD * 2 / 3, PERIOD * 3 / 2]),
@@ -172,6 +214,12 @@ async fn run_schedulers(crowd: &Rc<Crowd>, job: &Rc<Job>, processes: &[Rc<Proces
 
 fn start_scheduler(crowd: &Rc<Crowd>, job: &Rc<Job>, process: &Rc<Process>) {
     crowd.add(process.clone());
+    // The first host is always a replica, so the job is declared when they begin.
+    let is_first = crowd.processes().len() == 1;
+    if let Some(during) = job.replicas.clone().filter(|_| is_first || chance(0.7)) {
+        let (job, process) = (job.clone(), process.clone());
+        return crowd.spawn(process.machine, async move { replica::serve(&job, &process, during).await });
+    }
     for &(tick, time) in &job.ticks {
         let (job, process) = (job.clone(), process.clone());
         crowd.spawn(process.machine, async move {
@@ -185,38 +233,17 @@ fn start_scheduler(crowd: &Rc<Crowd>, job: &Rc<Job>, process: &Rc<Process>) {
 }
 
 async fn call(job: &Job, schedule: &Schedule, process: &Process, tick: u32) {
-    let (index, waits) = (job.calls.borrow().len(), !chance(job.impatience));
-    job.calls.borrow_mut().push(Call { tick, waits, made: elapsed(), wall: wall(), ..Call::default() });
-    report::update(|report| report.calls += 1);
-    trace!("calls tick {tick} at {:?}", wall());
+    let waits = !chance(job.impatience);
+    let index = job.note_call(tick, waits);
     let mutex = process.locks.mutex(NAME).ttl(plan().ttl);
     let mutex = if waits { mutex.wait_for_store(true) } else { mutex.max_wait(Duration::ZERO) };
-    let work = async |guard: &Guard| {
-        trace!("starts tick {tick}");
-        checks::count_grant();
-        job.start(&mut job.calls.borrow_mut()[index], guard);
-        sleep(job.longest_run.mul_f64(fastrand::f64())).await;
-        let succeeded = !chance(job.failure);
-        trace!("ends tick {tick}");
-        job.calls.borrow_mut()[index].ended = Some((elapsed(), succeeded));
-        succeeded.then_some(()).ok_or(())
-    };
+    let work = async |guard: &Guard| job.work(index, guard).await;
     let outcome = if job.is_stubborn {
         Box::pin(run_to_the_end(&mutex, schedule, work)).await
     } else {
         mutex.run_once(schedule, work).await
     };
-    trace!("returns from tick {tick}: {outcome:?}");
-    let answer = match outcome {
-        Ok(Outcome::Ran(_)) => Answer::Recorded,
-        Ok(Outcome::Skipped(past)) if past.pause().is_some() => Answer::Paused,
-        Ok(Outcome::Skipped(_)) => Answer::Skipped,
-        Ok(Outcome::Unrecorded(_, error)) | Err(error) => Answer::Failed(error.kind()),
-    };
-    let call = &mut job.calls.borrow_mut()[index];
-    call.answer = Some((elapsed(), answer));
-    call.is_late = job.may_be_forgotten(tick);
-    call.was_undisturbed = checks::was_undisturbed(call.made);
+    job.note_outcome(index, tick, outcome);
 }
 
 /// Like the blocking `run_once`.

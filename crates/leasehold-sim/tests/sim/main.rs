@@ -48,6 +48,7 @@ mod late_polls;
 mod limits;
 mod moves;
 mod old_tokens;
+mod on_schedule;
 mod ordinary_programs;
 mod outage_table;
 mod outages;

@@ -72,7 +72,7 @@ pub(super) enum TtlOrigin {
 
 /// The lease that some options ask of one store.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Terms {
+pub(crate) struct Terms {
     pub(super) ttl: Duration,
     pub(super) renew: bool,
     pub(super) max_hold: Option<Duration>,
@@ -432,7 +432,7 @@ impl LockOptions {
     }
 
     /// Fits the lease to a store, or says why that refuses it.
-    pub(super) fn terms(&self, name: &Name, guarantees: &Guarantees) -> Result<Terms> {
+    pub(crate) fn terms(&self, name: &Name, guarantees: &Guarantees) -> Result<Terms> {
         // A stuck holder never releases, so the lock must expire in the store.
         let ttl = self.max_hold.map_or(self.ttl, |limit| self.ttl.min(limit.max(guarantees.least_ttl)));
         let terms = Terms { ttl, renew: self.renew, max_hold: self.max_hold, uncut_ttl: None };

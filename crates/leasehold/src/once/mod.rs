@@ -18,8 +18,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Something has to make that call. The manual's guide to Rust has a loop that does so at each tick of a
-//! cron line.
+//! Something has to make that call. In a service, [`Mutex::run_on_schedule`](crate::Mutex::run_on_schedule) does so
+//! at each tick.
 
 mod blocking;
 mod format;
@@ -28,6 +28,7 @@ mod manage;
 mod rules;
 mod run;
 mod schedule;
+mod scheduler;
 
 pub use format::history::{Entry, History, State};
 pub use format::orders::Pause;

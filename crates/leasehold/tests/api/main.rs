@@ -38,6 +38,7 @@ mod log_listener;
 mod metrics;
 mod modes;
 mod nested_run;
+mod on_schedule;
 mod once;
 mod options;
 mod outages;

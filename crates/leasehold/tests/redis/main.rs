@@ -23,6 +23,7 @@ mod outage;
 mod peers;
 mod replicas;
 mod retention;
+mod scheduled;
 mod sharding;
 mod shared_sockets;
 mod store;

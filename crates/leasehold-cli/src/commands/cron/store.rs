@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use leasehold::admin::{LockView, Severity};
 use leasehold::clock::{self, Instant};
+use leasehold::internal::StoreTime;
 use leasehold::once::{Outlook, State, TickState};
 use leasehold::store::Name;
 use leasehold::{Connector, Error, ErrorKind, Locks, Result};
@@ -25,8 +26,8 @@ const NOTABLE_SKEW: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub(super) struct Store {
     locks: Locks,
-    /// The last reading of its clock, and when that was. `None` if it has no clock of its own.
-    time: Arc<Mutex<Option<(SystemTime, Instant)>>>,
+    /// The last reading of its clock. `None` if it has no clock of its own.
+    time: Arc<Mutex<Option<StoreTime>>>,
 }
 
 impl Store {
@@ -73,11 +74,10 @@ impl Store {
         }
     }
 
-    /// The time by the store's clock where it has one. From a reading it goes on by the boot-time clock, so that
-    /// neither a step of this host's clock nor a suspension misleads it.
+    /// The time by the store's clock where it has one.
     pub(super) fn now(&self) -> SystemTime {
         match *self.time.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some((time, read_at)) => time + clock::now().since(read_at),
+            Some(time) => time.at(clock::now()),
             None => UNIX_EPOCH + clock::wall(),
         }
     }
@@ -86,12 +86,9 @@ impl Store {
     pub(super) async fn show(&self, name: &Name) -> Result<LockView> {
         let sent = clock::now();
         let view = self.locks.show(name.as_bytes()).await?;
-        let received = clock::now();
-        // The reply took an unknown part of the round trip. Within that range, the local clock is the best guess.
-        let stamped = view.now_unix_micros.map(Duration::from_micros);
-        let time = stamped.map(|stamped| clock::wall().clamp(stamped, stamped + received.since(sent)));
+        let stamp = view.now_unix_micros.map(Duration::from_micros);
         *self.time.lock().unwrap_or_else(PoisonError::into_inner) =
-            time.map(|time| (UNIX_EPOCH + time, received));
+            stamp.is_some().then(|| StoreTime::new(stamp, sent, clock::read()));
         Ok(view)
     }
 

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use leasehold::clock::wall;
 use leasehold::once::Schedule;
 
-use self::operator::{monitor, operate};
+use self::operator::{REACTION, monitor, operate};
 use self::truth::Day;
 use super::{Job, PERIOD, check, job_plan, run_schedulers};
 use crate::backend::Layout;
@@ -63,6 +63,9 @@ async fn day(layout: Layout, resolution: Duration) {
             .map(|(number, tick)| (number, tick.saturating_sub(early)))
             .collect(),
         named_ticks: chance(0.5).then(|| ticks.clone()),
+        // The line may have a tick before the first that the checks know.
+        replicas: chance(0.35)
+            .then(|| ticks[0].saturating_sub(REACTION)..ticks[TICKS].saturating_sub(REACTION)),
         starts: ticks.clone(),
         jitter,
         longest_run: pick(&[ms(10), secs(1), secs(8), secs(40)]),
@@ -85,6 +88,9 @@ async fn day(layout: Layout, resolution: Duration) {
         overdue_after,
         ..Day::default()
     });
+    if let Some(during) = &job.replicas {
+        day.declared.get_or_init(|| during.start.saturating_sub(origin));
+    }
     let crowd = Rc::new(Crowd::default());
     crowd.spawn(operator.machine, operate(crowd.clone(), operator.clone(), job.clone(), day.clone()));
     crowd.spawn(operator.machine, monitor(operator.clone(), day.clone()));

@@ -19,7 +19,7 @@ use crate::report::{Violation, fail};
 use crate::trace;
 
 /// The operator acts this long after a tick: clear of the tick, and of the moment at which it is overdue.
-const REACTION: Duration = secs(3);
+pub(super) const REACTION: Duration = secs(3);
 
 pub(super) async fn operate(crowd: Rc<Crowd>, process: Rc<Process>, job: Rc<Job>, day: Rc<Day>) {
     if chance(0.5) {

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::future::try_join3;
 
 use super::job::Job;
-use crate::clock::Instant;
+use super::store_time::StoreTime;
 use crate::once::format::card::Card;
 use crate::once::format::orders::Orders;
 use crate::store::note::{self, Reading};
@@ -24,7 +24,7 @@ pub(crate) struct JobSnapshot {
 impl JobSnapshot {
     /// One round trip. An outage is retried for one lease.
     pub(crate) async fn read(job: &Job) -> Result<Self> {
-        let time = job.retry(job.lock.valid_until(), Error::is_transient, || StoreTime::read(job));
+        let time = job.retry(job.lock.valid_until(), Error::is_transient, || read_time(job));
         let ((time, label), card, orders) = try_join3(time, read(job, CARD_KIND), read_orders(job)).await?;
         Ok(Self {
             time,
@@ -45,30 +45,14 @@ async fn read(job: &Job, kind: &str) -> Result<Reading> {
     job.retry(job.lock.valid_until(), Error::is_transient, || note::look(&*job.store, kind, job.name())).await
 }
 
-/// A reading of the clock that divides time into periods.
-pub(crate) struct StoreTime {
-    wall: SystemTime,
-    local: Instant,
-    /// How far `wall` may be ahead of the store.
-    pub(crate) lead: Duration,
-}
-
-impl StoreTime {
-    /// Also returns the label of the lock.
-    async fn read(job: &Job) -> Result<(Self, Option<String>)> {
-        let sent = job.clock().now();
-        let view = job.store.inspect(&Query::One(job.name().clone())).await?.items.into_iter().next();
-        let received = job.clock().read();
-        let label = view.as_ref().and_then(|view| view.holder.as_ref()?.record.as_ref()?.label.clone());
-        // Use the local clock if the store has none, or had to issue a token ahead of it.
-        let view = view.filter(|view| view.holders().any(|holder| holder.since_unix_micros.is_some()));
-        let store = view.and_then(|view| view.now_unix_micros).map_or(received.wall, Duration::from_micros);
-        // The reply took an unknown part of the round trip. Within that range, the local clock is the best guess.
-        let lead = received.wall.saturating_sub(store).min(received.boot.since(sent));
-        Ok((Self { wall: UNIX_EPOCH + store + lead, local: received.boot, lead }, label))
-    }
-
-    pub(crate) fn at(&self, moment: Instant) -> SystemTime {
-        self.wall + moment.since(self.local) - self.local.since(moment)
-    }
+/// Also returns the label of the lock.
+async fn read_time(job: &Job) -> Result<(StoreTime, Option<String>)> {
+    let sent = job.clock().now();
+    let view = job.store.inspect(&Query::One(job.name().clone())).await?.items.into_iter().next();
+    let received = job.clock().read();
+    let label = view.as_ref().and_then(|view| view.holder.as_ref()?.record.as_ref()?.label.clone());
+    // Use the local clock if the store has none, or had to issue a token ahead of it.
+    let view = view.filter(|view| view.holders().any(|holder| holder.since_unix_micros.is_some()));
+    let stamp = view.and_then(|view| view.now_unix_micros).map(Duration::from_micros);
+    Ok((StoreTime::new(stamp, sent, received), label))
 }

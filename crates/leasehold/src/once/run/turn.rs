@@ -18,7 +18,7 @@ use crate::once::format::slot::{self, Slot};
 use crate::once::rules::verdict::Verdict;
 use crate::once::schedule::Schedule;
 use crate::store::lease::Status;
-use crate::types::{Error, ErrorKind, Result};
+use crate::types::{Error, ErrorKind, Guarantees, Mode, Result};
 
 /// Whether the holder of a lock has to run its job. For code that cannot pass the job to
 /// [`Mutex::run_once`](crate::Mutex::run_once), or that records exit codes.
@@ -98,7 +98,8 @@ impl Turn {
         warning: &mut Option<String>,
     ) -> Result<Self> {
         let job = Job::of(guard);
-        check_usable(schedule, guard).map_err(|error| job.located(error))?;
+        check_exclusive(guard.mode()).map_err(|error| job.located(error))?;
+        check_usable(schedule, &job.store.guarantees()).map_err(|error| job.located(error))?;
         check_held(&job)?;
 
         let mut found = LookUp::read_latest(&job, schedule, called).await?;
@@ -247,11 +248,14 @@ fn check_held(job: &Job) -> Result<()> {
     Ok(())
 }
 
-fn check_usable(schedule: &Schedule, guard: &Guard) -> Result<()> {
-    if !guard.mode().is_exclusive() {
+pub(crate) fn check_exclusive(mode: Mode) -> Result<()> {
+    if !mode.is_exclusive() {
         return Err(Error::invalid("running once needs an exclusive lock, not a read lock or a permit"));
     }
-    let guarantees = guard.keeper().store().guarantees();
-    schedule.check_fits(&guarantees)?;
-    schedule.check_eviction(&guarantees)
+    Ok(())
+}
+
+pub(crate) fn check_usable(schedule: &Schedule, guarantees: &Guarantees) -> Result<()> {
+    schedule.check_fits(guarantees)?;
+    schedule.check_eviction(guarantees)
 }

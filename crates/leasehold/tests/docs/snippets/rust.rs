@@ -1,35 +1,26 @@
 //! The code of `docs/guides/rust.md`.
 
+use std::future::pending;
+
+use leasehold::once::Outcome;
+
 use crate::sweep;
 
 use std::io;
-use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use leasehold::Locks;
-use leasehold::once::{Outcome, Schedule};
+use leasehold::once::Schedule;
 
-async fn send_reports(locks: &Locks, send: impl AsyncFn() -> io::Result<()>) -> leasehold::Result<()> {
+async fn send_reports(
+    locks: &Locks,
+    shutdown: impl Future,
+    send: impl AsyncFn() -> io::Result<()>,
+) -> leasehold::Result<()> {
     let schedule = Schedule::cron("*/5 * * * *")?.time_zone("Europe/Berlin")?;
     // Without a limit, a run that hangs would block every replica.
     let job = locks.mutex("report").max_hold(Duration::from_secs(4 * 60));
-    let clock = locks.clock();
-    while let Some(period) = schedule.period_at(clock.wall_time()) {
-        // Short sleeps follow a clock that is set.
-        while clock.wall_time() < period.end {
-            clock.sleep(Duration::from_secs(1)).await;
-        }
-        // An uncaught panic would end this loop, and then that of each replica that takes the tick over.
-        let work = AssertUnwindSafe(async { send().await }).catch_unwind();
-        let work = work.map(|caught| caught.unwrap_or_else(|_| Err(io::Error::other("it panicked"))));
-        let outcome = job.run_once(&schedule, async move |_held| work.await).await;
-        // Neither an outage nor a failed run may end the loop.
-        if let Err(error) = outcome.map_err(io::Error::from).and_then(Outcome::into_result) {
-            tracing::error!(%error, "the report failed");
-        }
-    }
-    Ok(())
+    job.run_on_schedule(&schedule, shutdown, async |_held| send().await).await
 }
 
 #[tokio::main]
@@ -93,8 +84,8 @@ async fn replicas_run_each_tick_once_and_outlast_a_failure() {
         if minute == 10 { Err(io::Error::other("no disk")) } else { Ok(()) }
     };
     let replicas = futures_util::future::select(
-        Box::pin(send_reports(&here, &send)),
-        Box::pin(send_reports(&there, &send)),
+        Box::pin(send_reports(&here, pending::<()>(), &send)),
+        Box::pin(send_reports(&there, pending::<()>(), &send)),
     );
     let ended = here.clock().timeout_at(world.now().plus(Duration::from_secs(16 * 60)), replicas);
     let (ended, ()) = tokio::join!(ended, world.advance(Duration::from_secs(16 * 60)));
@@ -111,7 +102,9 @@ async fn run_that_hangs_does_not_block_the_next_tick() {
         std::future::pending::<io::Result<()>>().await
     };
     let limit = Duration::from_secs(11 * 60);
-    let ended = locks.clock().timeout_at(world.now().plus(limit), Box::pin(send_reports(&locks, &send)));
+    let ended = locks
+        .clock()
+        .timeout_at(world.now().plus(limit), Box::pin(send_reports(&locks, pending::<()>(), &send)));
     let (ended, ()) = tokio::join!(ended, world.advance(limit));
     assert!(ended.is_none(), "the loop has ended");
     assert_eq!(runs.get(), 2);
@@ -130,7 +123,7 @@ async fn spawned_replicas_run_a_tick_that_panics_once_and_go_on() {
             assert_ne!(minute, 5, "a bad row");
             std::future::ready(Ok(()))
         };
-        tokio::spawn(async move { send_reports(&locks, send).await })
+        tokio::spawn(async move { send_reports(&locks, pending::<()>(), send).await })
     });
     world.advance(Duration::from_secs(11 * 60)).await;
     assert_eq!(minutes.try_iter().collect::<Vec<_>>(), [5, 10]);
@@ -144,8 +137,7 @@ fn cron_loop_survives_in_a_job() {
         let end = clock.now().plus(sweep::BUSY_TIME + second);
         clock.sleep(Duration::from_secs(5 * 60 - 1)).await; // until just before the first tick
         let send = async || ledger.clone().write_once().await.map_err(io::Error::other);
-        let reporting = send_reports(&locks, send);
-        clock.timeout_at(end, Box::pin(reporting)).await;
+        Box::pin(send_reports(&locks, clock.sleep_until(end), send)).await.unwrap();
         // The loop reports only through the job's record, which a second call for this tick returns.
         let schedule = Schedule::cron("*/5 * * * *").unwrap().time_zone("Europe/Berlin").unwrap();
         let again =
