@@ -65,7 +65,7 @@ impl Options {
 #[pymethods]
 impl Options {
     #[new]
-    #[pyo3(signature = (ttl, wait, max_queue, max_hold, label, owner, renew = true, beyond_grace = false))]
+    #[pyo3(signature = (ttl, wait, max_queue, max_hold, label, owner, renew = true, beyond_grace = false, wait_for_store = false))]
     #[expect(clippy::too_many_arguments, reason = "one for each option in Python")]
     fn new(
         ttl: Optional<'_, '_>,
@@ -76,8 +76,10 @@ impl Options {
         owner: Optional<'_, '_>,
         renew: bool,
         beyond_grace: bool,
+        wait_for_store: bool,
     ) -> PyResult<Self> {
-        let mut options = LockOptions::new().renew(renew).beyond_grace(beyond_grace);
+        let mut options =
+            LockOptions::new().renew(renew).beyond_grace(beyond_grace).wait_for_store(wait_for_store);
         if let Some(ttl) = ttl {
             options = options.ttl(positive(ttl, "ttl")?);
         }

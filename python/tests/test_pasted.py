@@ -65,10 +65,10 @@ EXAMPLES = [
     Example(recipe("dependency"), programs.dependency),
     Example(recipe("fenced"), programs.fenced),
     Example(recipe("leader"), programs.leader),
-    Example(recipe("retries"), programs.retried_task),
-    Example(recipe("retries"), programs.handed_over_task),
     Example(recipe("scheduler"), programs.scheduler),
     Example(recipe("tasks"), programs.periodic_task),
+    Example(recipe("tasks"), programs.retried_task),
+    Example(recipe("tasks"), programs.handed_over_task),
     Example(recipe("until_commit"), programs.until_commit),
 ]
 

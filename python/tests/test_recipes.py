@@ -167,7 +167,7 @@ def test_django_transaction_of_a_late_holder_is_rejected(name):
 def test_celery_task_is_retried_and_another_is_handed_its_lock(start, server, redis_url, name):
     # The recipe, with work that loses its lock the first time.
     worker = f"""
-        import redis, retries
+        import redis, tasks
         from celery.signals import task_retry, task_success
         server = redis.Redis.from_url({redis_url!r})
         def settle(account_id, held):
@@ -181,17 +181,17 @@ def test_celery_task_is_retried_and_another_is_handed_its_lock(start, server, re
         @task_success.connect
         def succeeded(sender, **_):
             server.sadd("{name}-events", sender.name)
-        retries.settle = settle
-        retries.app.conf.update(broker_url={redis_url!r}, task_default_queue={name!r})
+        tasks.settle = settle
+        tasks.app.conf.update(broker_url={redis_url!r}, task_default_queue={name!r})
         server.set("{name}:lock:account:7", "a rival")
-        retries.settle_account.delay(7)
-        retries.queue_once(8)
-        try: retries.queue_once(8)
+        tasks.settle_account.delay(7)
+        tasks.queue_once(8)
+        try: tasks.queue_once(8)
         except TimeoutError: server.sadd("{name}-events", "refused")
-        retries.app.worker_main("worker --concurrency=1 --without-mingle --without-gossip --without-heartbeat".split())
+        tasks.app.worker_main("worker --concurrency=1 --without-mingle --without-gossip --without-heartbeat".split())
     """
     start(sys.executable, "-c", textwrap.dedent(worker), stdout=subprocess.DEVNULL)
-    expected = {b"Busy", b"LockLost", b"refused", b"retries.settle_account", b"retries.settle_handed_over"}
+    expected = {b"Busy", b"LockLost", b"refused", b"tasks.settle_account", b"tasks.settle_handed_over"}
     eventually(lambda: server.smembers(f"{name}-events") == expected)
     assert not server.exists(f"{name}:lock:account:7", f"{name}:lock:account:8")
 
@@ -376,34 +376,34 @@ def test_celery_task_that_hangs_loses_its_lock(monkeypatch, lock_world):
 
 
 def test_celery_task_with_an_expired_or_used_handle_is_queued_again(monkeypatch, lock_world):
-    import retries
+    import tasks
 
     handles, settled, queued = [], [], []
-    monkeypatch.setattr(retries.settle_handed_over, "delay", lambda _, handle: handles.append(handle))
-    monkeypatch.setattr(retries.settle_account, "delay", queued.append)
-    monkeypatch.setattr(retries, "settle", lambda account_id, _: settled.append(account_id))
-    retries.queue_once(7)
+    monkeypatch.setattr(tasks.settle_handed_over, "delay", lambda _, handle: handles.append(handle))
+    monkeypatch.setattr(tasks.settle_account, "delay", queued.append)
+    monkeypatch.setattr(tasks, "settle", lambda account_id, _: settled.append(account_id))
+    tasks.queue_once(7)
     lock_world.advance(601)
-    retries.settle_handed_over(7, handles[0])
-    retries.queue_once(8)
+    tasks.settle_handed_over(7, handles[0])
+    tasks.queue_once(8)
     for _ in range(2):
-        retries.settle_handed_over(8, handles[1])
+        tasks.settle_handed_over(8, handles[1])
     assert (settled, queued) == ([8], [7, 8])
 
 
 def test_celery_task_uses_its_handle_again_after_an_outage(monkeypatch, lock_world):
-    import retries
+    import tasks
     from celery.exceptions import Retry
 
     handles, settled, queued = [], [], []
-    monkeypatch.setattr(retries.settle_handed_over, "delay", lambda _, handle: handles.append(handle))
-    monkeypatch.setattr(retries.settle_handed_over, "retry", lambda **_: Retry())
-    monkeypatch.setattr(retries.settle_account, "delay", queued.append)
-    monkeypatch.setattr(retries, "settle", lambda account_id, _: settled.append(account_id))
-    retries.queue_once(7)
+    monkeypatch.setattr(tasks.settle_handed_over, "delay", lambda _, handle: handles.append(handle))
+    monkeypatch.setattr(tasks.settle_handed_over, "retry", lambda **_: Retry())
+    monkeypatch.setattr(tasks.settle_account, "delay", queued.append)
+    monkeypatch.setattr(tasks, "settle", lambda account_id, _: settled.append(account_id))
+    tasks.queue_once(7)
     with lock_world.unavailable(), pytest.raises(Retry):
-        retries.settle_handed_over(7, handles[0])
-    retries.settle_handed_over(7, handles[0])
+        tasks.settle_handed_over(7, handles[0])
+    tasks.settle_handed_over(7, handles[0])
     assert (settled, queued) == ([7], [])
 
 

@@ -295,14 +295,13 @@ def test_gunicorn_with_a_running_job(url: str, start: Start, tmp_path: Path) -> 
 @pytest.mark.long
 @on_every_store
 @pytest.mark.parametrize(
-    ("recipe", "call", "lock"),
-    [("tasks", "sync_account.delay", "lock:sync:8"), ("retries", "queue_once", "lock:account:8")],
+    ("call", "lock"), [("sync_account.delay", "lock:sync:8"), ("queue_once", "lock:account:8")]
 )
 def test_celery_with_a_running_task(
-    url: str, redis_url: str, name: str, start: Start, tmp_path: Path, recipe: str, call: str, lock: str
+    url: str, redis_url: str, name: str, start: Start, tmp_path: Path, call: str, lock: str
 ) -> None:
     code = f"""
-        import {recipe} as recipe
+        import tasks as recipe
         recipe.synchronize = recipe.settle = work
         recipe.app.conf.update(broker_url={redis_url!r}, task_default_queue={name!r})
         recipe.{call}(8)

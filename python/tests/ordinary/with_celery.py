@@ -1,4 +1,4 @@
-"""A Celery worker with a backlog of every task that the recipes and the reference have."""
+"""A Celery worker with a backlog of every task that the recipe and the reference have."""
 
 import itertools
 import sys
@@ -52,22 +52,22 @@ def ready(**_):
 
 PROGRAM = """
 import contextlib, re, types
-import pyleasehold, retries, tasks
+import pyleasehold, tasks
 from pasted.manual import read
-from retries import app, locks
+from tasks import app, locks
 
-tasks.synchronize = retries.settle = work
+tasks.synchronize = tasks.settle = work
 transaction = types.SimpleNamespace(atomic=lambda durable: contextlib.nullcontext())
 [example] = re.findall(r"```python,shown\\n(.*?)```", read("docs/reference/python.md"), re.DOTALL)
 exec(example.replace("...", "work(order_id)"))
-assert RETRY == retries.RETRY == tasks.RETRY
+assert RETRY == tasks.RETRY
 
 @app.task(**RETRY)
 @locks.mutex("lock:invoice:{user_id}").skip_if_busy
 def invoice(user_id):
     work(user_id)
 """
-TASKS = ("shop.invoice", "shop.pay", "tasks.sync_account", "retries.settle_account")
+TASKS = ("shop.invoice", "shop.pay", "tasks.sync_account", "tasks.settle_account")
 
 
 def launch(start):
@@ -95,8 +95,8 @@ class Worker:
     def __init__(self, store, start, is_broker_shared):
         self.store, self.start, self.is_broker_shared = store, start, is_broker_shared
         self.process, self.numbers, self.seen = launch(start), itertools.count(), 0
-        self.producer = {"__name__": "retries"}
-        exec(recipe("retries").code, self.producer)  # noqa: S102 - the manual's own code
+        self.producer = {"__name__": "tasks"}
+        exec(recipe("tasks").code, self.producer)  # noqa: S102 - the manual's own code
 
     def deploy(self):
         self.process.terminate()
@@ -169,8 +169,8 @@ def test_celery(store, start, monkeypatch, tmp_path, broker, length):
 # Its first attempt goes on only when Redis has stopped.
 LATE_TASK = """
 from support import eventually
-import {0} as recipe
-from {0} import app
+import tasks as recipe
+from tasks import app
 
 
 @task_prerun.connect
@@ -178,13 +178,13 @@ def wait_for_the_outage(task, **_):
     eventually(lambda: task.request.retries or Path("stopped").exists())
 
 recipe.synchronize = recipe.settle = work
-recipe.{1}.delay(7)
+recipe.{task}.delay(7)
 """
 
 
-@pytest.mark.parametrize(("name", "task"), [("tasks", "sync_account"), ("retries", "settle_account")])
-def test_retry_waits_for_its_broker(store, start, monkeypatch, name, task):
-    Path("shop.py").write_text(HOOKS + LATE_TASK.format(name, task))
+@pytest.mark.parametrize("task", ["sync_account", "settle_account"])
+def test_retry_waits_for_its_broker(store, start, monkeypatch, task):
+    Path("shop.py").write_text(HOOKS + LATE_TASK.format(task=task))
     monkeypatch.setenv("CELERY_BROKER_URL", store.url)
     launch(start)
     eventually(lambda: recorded(BEGUN) and not store.master.client.exists("unacked"))

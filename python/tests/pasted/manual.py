@@ -76,7 +76,6 @@ RECIPES = {
     "python/recipes/dependency.py": "handler",
     "python/recipes/fenced.py": "handler",
     "python/recipes/leader.py": "leader",
-    "python/recipes/retries.py": "job",
     "python/recipes/scheduler.py": "job",
     "python/recipes/tasks.py": "job",
     "python/recipes/until_commit.py": "handler",
