@@ -35,13 +35,18 @@ pub(super) async fn serve(job: &Job, process: &Process, during: Range<Duration>)
         is_stopping.set(true);
     };
     let idle = &Cell::new(Some(Idle { since: elapsed(), wall: started, after: started + slack() }));
+    let end_idle = || {
+        if let Some(idle) = idle.take() {
+            idle.check(job);
+        }
+    };
     let current = &Cell::new(0);
     let on_call = |time: SystemTime| {
         let tick = job.starts.iter().position(|start| UNIX_EPOCH + *start == time).expect("a tick");
         if is_stopping.get() || job.starts[tick] + slack() < started {
             fail(Violation::RepeatedTick, format!("a replica from {started:?} to {end:?} calls tick {tick}"));
         }
-        idle.take().inspect(|idle| idle.check(job));
+        end_idle();
         let number = u32::try_from(tick).expect("few ticks");
         let index = job.note_call(number, false);
         current.set(index);
@@ -58,7 +63,7 @@ pub(super) async fn serve(job: &Job, process: &Process, during: Range<Duration>)
     let mutex = process.locks.mutex(NAME).ttl(plan().ttl);
     let began = elapsed();
     match Box::pin(run_ticks(&mutex, &job.schedule, shutdown, Box::new(work), on_call)).await {
-        Ok(()) if is_stopping.get() => drop(idle.take().inspect(|idle| idle.check(job))),
+        Ok(()) if is_stopping.get() => end_idle(),
         Err(error) if !error.is_transient() => checks::check_error(&error, began),
         ended => fail(Violation::LostTick, format!("a replica has ended with {ended:?}")),
     }

@@ -190,14 +190,15 @@ async fn old_replica_keeps_a_newer_schedule() {
 }
 
 #[tokio::test]
-async fn idle_replica_reads_once_a_minute() {
+async fn idle_replica_writes_nothing() {
     let scene = Scene::new();
     let _replica = scene.spawn(&scene.job(), &cron("@daily"), quick);
     scene.world.advance(secs(30)).await;
-    let calls = || [Verb::Inspect, Verb::Acquire].map(|verb| scene.world.store().calls(verb));
-    let [reads, claims] = calls();
+    let calls = || [Verb::Acquire, Verb::Renew, Verb::Release].map(|verb| scene.world.store().calls(verb));
+    let declaration = calls();
+    assert_ne!(declaration, [0; 3]);
     scene.world.advance(MINUTE * 10).await;
-    assert_eq!(calls(), [reads + 10, claims]);
+    assert_eq!(calls(), declaration);
 }
 
 #[tokio::test]

@@ -137,7 +137,8 @@ fn cron_loop_survives_in_a_job() {
         let end = clock.now().plus(sweep::BUSY_TIME + second);
         clock.sleep(Duration::from_secs(5 * 60 - 1)).await; // until just before the first tick
         let send = async || ledger.clone().write_once().await.map_err(io::Error::other);
-        Box::pin(send_reports(&locks, clock.sleep_until(end), send)).await.unwrap();
+        let reporting = send_reports(&locks, clock.sleep_until(end), send);
+        Box::pin(reporting).await.unwrap();
         // The loop reports only through the job's record, which a second call for this tick returns.
         let schedule = Schedule::cron("*/5 * * * *").unwrap().time_zone("Europe/Berlin").unwrap();
         let again =
