@@ -1,7 +1,7 @@
 //! A Redis master that is replaced while it runs, with fixed seeds. Each test needs one of the rules for that.
 
-use leasehold::{Locks, NoneIfBusy, Status};
 use leasehold::clock::{now, sleep, timeout_at};
+use leasehold::{Locks, NoneIfBusy, Status};
 use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::moves::Absence::{Down, DownWithoutDns, Removed, Slow};

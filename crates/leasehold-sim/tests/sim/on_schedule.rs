@@ -182,3 +182,19 @@ fn host_whose_clock_is_ahead_follows_the_store() {
         });
     }
 }
+
+#[test]
+fn store_whose_clock_steps_back_leaves_the_lock_free() {
+    on_memory(async |store, process| {
+        store.machine.set_skew(secs(300));
+        let step = async {
+            until(75).await;
+            store.machine.set_skew(Duration::ZERO);
+            until(125).await;
+            assert!(process.locks.show("a").await.unwrap().holder.is_none());
+        };
+        let (runs, ()) =
+            join(replica(&process.locks, &schedules()[0], 130, async |_| {}), Box::pin(step)).await;
+        assert_eq!(runs, [(360, 60)]);
+    });
+}

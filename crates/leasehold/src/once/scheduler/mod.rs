@@ -67,7 +67,7 @@ impl Mutex {
     /// `shutdown` instead, and await the future before the process exits.
     ///
     /// # Round trips
-    /// About five at the start, those of [`run_once`](Self::run_once) at each tick, and one a minute in between.
+    /// About five at the start, one more than [`run_once`](Self::run_once) at each tick, and one a minute in between.
     pub fn run_on_schedule<E: Display>(
         &self,
         schedule: &Schedule,

@@ -15,8 +15,10 @@ use crate::once::schedule::Schedule;
 use crate::store::note::Reading;
 use crate::types::{CARD_KIND, Error, ErrorKind, Name, Result};
 
-/// How long a step of the store's clock, or the loss of the job's declaration, can go unnoticed.
+/// How long a step of the store's clock, or the loss of the job's declaration, can go unnoticed between two ticks.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// A tick needs a more recent look at that clock. If it had stepped back, the call would hold the lock for as long.
+const MAX_AGE_AT_TICK: Duration = Duration::from_secs(1);
 /// The pause between attempts to reach a store that is down at the start.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -34,6 +36,8 @@ pub(super) struct Ticker {
     /// `None` until the store has answered. This host's clock is no substitute: a call holds the lock while it waits
     /// for its tick, so a host that is an hour ahead would block the others for an hour.
     time: Option<StoreTime>,
+    /// When the last attempt to read it ended, and when the next is due.
+    refreshed: Instant,
     refresh_at: Instant,
     is_declared: bool,
     /// The failed attempts to declare the job.
@@ -52,6 +56,7 @@ impl Ticker {
             schedule: schedule.clone(),
             started,
             time: None,
+            refreshed: started,
             refresh_at: started,
             is_declared: false,
             failures: 0,
@@ -85,7 +90,9 @@ impl Ticker {
                     // No catching up, but a tick that came while the store was down is still due.
                     self.served = self.schedule.period_start_at(time.at(self.started));
                 }
-                if take(&mut self.served, &period) {
+                if self.served < Some(period.start) && now.since(self.refreshed) > MAX_AGE_AT_TICK {
+                    self.refresh_at = now;
+                } else if take(&mut self.served, &period) {
                     return DueTick { time: period.start, until_next };
                 }
                 wake_at = wake_at.min(now.plus(until_next));
@@ -138,7 +145,8 @@ impl Ticker {
                 pause = RETRY_INTERVAL;
             }
         }
-        self.refresh_at = self.locks.clock().now().plus(pause);
+        self.refreshed = self.locks.clock().now();
+        self.refresh_at = self.refreshed.plus(pause);
     }
 }
 
