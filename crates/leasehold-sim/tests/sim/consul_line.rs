@@ -470,7 +470,7 @@ fn repeated_deletion_of_a_place_spares_the_next_waiter_of_its_process() {
         network::script(scene.consul.servers()[0], [Delivered, Delivered, Delivered, Late(secs(3))]);
         process
             .run(async |it| {
-                assert!(it.locks.mutex("a").lock_for(secs(1)).await.none_if_busy().unwrap().is_none())
+                assert!(it.locks.mutex("a").lock_for(secs(1)).await.none_if_busy().unwrap().is_none());
             })
             .await;
         scene.until("the place arrives", || scene.places() == 1).await;
@@ -566,7 +566,7 @@ fn place_that_is_written_late_is_deleted_again() {
         network::script(scene.consul.servers()[0], [Delivered, Delivered, Delivered, Late(secs(3))]);
         process
             .run(async |it| {
-                assert!(it.locks.mutex("a").lock_for(secs(1)).await.none_if_busy().unwrap().is_none())
+                assert!(it.locks.mutex("a").lock_for(secs(1)).await.none_if_busy().unwrap().is_none());
             })
             .await;
         scene.until("the place arrives", || scene.places() == 1).await;

@@ -31,7 +31,7 @@ fn as_first_client(script: impl AsyncFnOnce(Rc<Redis>, Rc<Process>) + 'static) {
 #[test]
 fn try_of_a_new_client_waits() {
     as_first_client(async |_, process| {
-        assert!(process.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some())
+        assert!(process.locks.mutex("a").try_lock().await.none_if_busy().unwrap().is_some());
     });
 }
 
