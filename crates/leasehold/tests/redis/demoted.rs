@@ -2,7 +2,7 @@
 
 use leasehold::store::{Claim, Held, Name, Store as _};
 use leasehold::stores::redis::RedisStore;
-use leasehold::{ErrorKind, NoneIfBusy, Result, clock};
+use leasehold::{ErrorKind, Result, clock};
 use leasehold_chaos::servers::{RedisServer, free_port};
 use pollster::block_on;
 
@@ -42,7 +42,7 @@ fn lock_with_a_queue_is_shown_but_not_reported_as_busy() {
     let waiter = Waiter::start(&connect(&server.url()).mutex("a"));
     let stale = connect(&server.url());
     demote(&server);
-    assert_refused(stale.mutex("a").try_lock().none_if_busy());
+    assert_refused(stale.mutex("a").try_lock());
     assert!(block_on(stale.show("a")).unwrap().holder.is_some());
     server.cli(&["REPLICAOF", "NO", "ONE"]);
     unlock(holder);

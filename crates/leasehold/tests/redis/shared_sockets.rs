@@ -5,7 +5,7 @@ use std::task::{Context, Waker};
 
 use futures_util::FutureExt;
 use futures_util::future::{join_all, poll_immediate};
-use leasehold::{ErrorKind, Guard, Locks, Mutex, NoneIfBusy, Result};
+use leasehold::{ErrorKind, Guard, Locks, NoneIfBusy, Result};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::servers::RedisServer;
