@@ -123,7 +123,7 @@ fn late_acquire_has_no_effect_after_cancellation(network: &Proxied) {
         if is_waiting {
             abandon(mutex.lock(), || late.happened());
         } else {
-            abandon(mutex.try_lock().map(NoneIfBusy::none_if_busy), || late.happened());
+            abandon(mutex.try_lock(), || late.happened());
         }
         // The connection breaks with the request in flight, so the claim is released on a new one.
         late.cut_client();
