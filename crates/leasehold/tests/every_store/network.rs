@@ -5,7 +5,7 @@
 use std::thread;
 use std::time::Duration;
 
-use leasehold::{ErrorKind, Guard, Locks, Loss, Mutex, NoneIfBusy, Released, Status, clock};
+use leasehold::{ErrorKind, Guard, Locks, Loss, Mutex, Released, Status, clock};
 use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually, on_every_store};
 use pollster::block_on;
