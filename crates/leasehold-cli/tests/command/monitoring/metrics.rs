@@ -347,7 +347,11 @@ fn documented_spans_and_events_match_the_library() {
     let elections = fs::read_to_string(root().join("crates/leasehold/src/api/guard.rs")).unwrap();
     let python = fs::read_to_string(root().join("python/src/hold.rs")).unwrap();
     let python = python.replace("target: \"leasehold\"", "target: TARGET");
-    let code = (code + &elections + &python).replace("warn_throttled!(", "tracing::warn!(target: TARGET, ");
+    let scheduler = fs::read_to_string(root().join("crates/leasehold/src/once/scheduler/mod.rs")).unwrap();
+    let ticker = fs::read_to_string(root().join("crates/leasehold/src/once/scheduler/ticker.rs")).unwrap();
+    let jobs = (scheduler + &ticker).replace("target: LOG_TARGET", "target: TARGET");
+    let code = code + &elections + &python + &jobs;
+    let code = code.replace("warn_throttled!(", "tracing::warn!(target: TARGET, ");
     let calls: Vec<&str> =
         code.split("tracing::").skip(1).filter(|call| call.contains("target: TARGET")).collect();
     let mut messages = BTreeSet::new();
