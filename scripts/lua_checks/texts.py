@@ -16,6 +16,13 @@ SOURCES = "src/stores/redis/lua"
 AMENDMENTS: dict[str, str] = {
     # A missing clock key may be the trace of a flush, so the shortcut leaves it to the rules.
     "local is_past = not text or #text": "local is_past = text and #text",
+    # For the same reason, a single server gets the key even from a token that is far ahead.
+    "if not ClockKey__known.token or token > now + (100000) then": """
+        if ClockKey__known.token == 0 and token > now + 100000 and CLOCK_KEY == 'leasehold:clock'
+          and ClockKey__write(string.format('%.0f', now)) then ClockKey__known.token = now end
+        if not ClockKey__known.token or token > now + 100000 then""",
+    # Only a cluster migrates slots.
+    "token == 0 and Reply__is_error(": "token == 0 and CLOCK_KEY ~= 'leasehold:clock' and Reply__is_error(",
 }
 
 Texts = dict[tuple[str, str], str]
