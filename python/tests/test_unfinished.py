@@ -241,14 +241,29 @@ def test_task_that_blocks_its_loop_is_reported(locks, name, lose, places, work):
     assert len(places()) == 1
 
 
+@pytest.fixture
+def fail_to_log(monkeypatch):
+    """Raises in a log handler. The test ends only when each such thread has reported its exception."""
+    failed, reported = set(), set()
+    monkeypatch.setattr(sys, "unraisablehook", lambda _: reported.add(threading.get_native_id()))
+
+    def fail_to_log():
+        failed.add(threading.get_native_id())
+        raise OSError("the disk is full")
+
+    yield fail_to_log
+    eventually(lambda: reported == failed)
+
+
 @pytest.mark.parametrize("fault", ["blocks", "raises"])
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_faulty_logger_stops_neither_a_cancellation_nor_a_renewal(locks, name, lose, places, fault):
+def test_faulty_logger_stops_neither_a_cancellation_nor_a_renewal(
+    locks, name, lose, places, fail_to_log, fault
+):
     may_go_on = threading.Event()
 
     def emit(record):
         if fault == "raises":
-            raise OSError("the disk is full")
+            fail_to_log()
         assert may_go_on.wait(2 * TIMEOUT)
 
     handler = logging.Handler()
@@ -301,9 +316,8 @@ async def cancelled_before_the_work_fails(lock, server):
 @pytest.mark.parametrize(
     "work", [cancelled_in_the_block, cancelled_in_the_release, cancelled_before_the_work_fails]
 )
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_warning_of_a_cancellation_neither_delays_nor_replaces_it(
-    locks, name, server, monkeypatch, work, fault
+    locks, name, server, monkeypatch, fail_to_log, work, fault
 ):
     monkeypatch.setattr(pyleasehold._block, "_next_warning", 0)
     has_ended, seen = threading.Event(), []
@@ -311,7 +325,7 @@ def test_warning_of_a_cancellation_neither_delays_nor_replaces_it(
     def emit(record):
         seen.append(fault == "raises" or has_ended.wait(TIMEOUT))
         if fault == "raises":
-            raise OSError("the disk is full")
+            fail_to_log()
 
     monkeypatch.setattr(logging.getLogger("pyleasehold"), "handle", emit)
     with pytest.raises(asyncio.CancelledError):
