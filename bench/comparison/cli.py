@@ -58,8 +58,6 @@ OPEN_LOOP = {
 }
 # These need Consul, and no other store in the Rust client.
 CONSUL = {"overload-consul", *(name for name in SCENARIOS if name.startswith("consul-"))}
-# These run a benchmark with clients of its own.
-POSTGRES = {"postgres", "delayed-postgres"}
 # These need requests that the clients of earlier commits lack.
 DROPPING = {"dropped", "delayed-dropped", "service"}
 # These need more than the Rust client with mutexes on Redis.
@@ -72,7 +70,6 @@ WITHOUT_COMMITS = {
     "peers",
     "reclaim",
     *(FEATURES.keys() - {"faults"}),
-    *POSTGRES,
     *DROPPING,
     *HANDLERS,
 }
@@ -176,13 +173,10 @@ def stores(plan: Plan) -> list[str]:
 
 def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Versions:
     versions = {}
-    if set(plan) - {"sqlite", "overload-sqlite", *POSTGRES}:
+    if set(plan) - {"sqlite", "overload-sqlite"}:
         versions["Redis"] = re.findall(r"v=(\S+)", output("redis-server", "--version"))[0]
     needed = {
-        LIBRARIES[library_of(client)].language
-        for name in plan
-        if name not in ("command", *POSTGRES)
-        for client in plan[name]
+        LIBRARIES[library_of(client)].language for name in plan if name != "command" for client in plan[name]
     }
     needed.update(plan.get("command", []), plan.get("one-shot", []), plan.get("features", []))
     if any("etcd" in name or name in ("overload-distant", "peers", "stuck") for name in plan):
@@ -194,16 +188,13 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
         needed.add("consul")
     if "aged" in plan:
         needed |= {"consul", "etcdctl", "kubernetes"}
-    if "rust" in needed or "delayed-postgres" in plan:
+    if "rust" in needed:
         versions |= install.rust(",".join(features))
-    if POSTGRES & set(plan):
-        install.cargo_build("--profile", "bench", "-p", "leasehold-bench", "--bin", "postgres")
     if "leasehold" in needed and build_command:
         install.cargo_build("--release", "-p", "leasehold-cli")
     steps = {
         "go": install.go,
         "java": install.java,
-        "node": install.node,
         "python": install.python,
         "consul": install.consul,
         "etcdctl": install.etcd,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from .install import HOME, JAVA_CLASSES, SOURCES, TARGET, client_of
-from .processes import ENVIRONMENT, TIMEOUT, Command, Process
+from .processes import TIMEOUT, Command, Process
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,6 @@ LIBRARIES = {
     "etcd-concurrency": Library("go"),
     "consul-api": Library("go"),
     "advisory": Library("go"),
-    "node-redlock": Library("node", polls=True),
     "redis-py": Library("python", polls=True),
     "python-redis-lock": Library("python", key_prefix="lock:"),
     "redisson": Library("java"),
@@ -40,7 +39,6 @@ PROGRAMS: dict[str, Command] = {
     "rust": [TARGET / "release/leasehold-bench-client"],
     "go": [HOME / "go-client"],
     "java": ["java", "-cp", JAVA_CLASSES, "Client"],
-    "node": ["node", SOURCES / "node/client.js"],
     "python": [HOME / "python/bin/python", SOURCES / "python/client.py"],
     # These variants have programs of their own. A JVM that does little work starts sooner with these options.
     "java:faults": ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", JAVA_CLASSES, "Faults"],
@@ -64,8 +62,7 @@ class Client(Process):
         self.library = LIBRARIES[library]
         language = self.library.language
         program = [client_of(commit)] if commit else PROGRAMS.get(language + variant, PROGRAMS[language])
-        env = ENVIRONMENT | {"NODE_PATH": str(HOME / "node/node_modules")}
-        super().__init__([*wrapper, *program, library + variant, str(ttl), *urls], piped=True, env=env)
+        super().__init__([*wrapper, *program, library + variant, str(ttl), *urls], piped=True)
 
     def send(self, *words: str | float) -> None:
         assert self.child.stdin

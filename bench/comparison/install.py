@@ -1,6 +1,5 @@
 """Builds and installs clients and servers under target/. Each function returns the versions that it set up."""
 
-import json
 import os
 import platform
 import re
@@ -130,12 +129,6 @@ def java() -> Versions:
     run("javac", "-proc:none", "-cp", JAVA_CLASSES, "-d", HOME / "java", *SOURCES.glob("java/*.java"))
     redisson = re.findall(r"redisson</artifactId>\s*<version>(.*)<", manifest.read_text())[0]
     return {"Java": output("java", "--version").split()[1], "Redisson": redisson}
-
-
-def node() -> Versions:
-    manifest = SOURCES / "node/package.json"
-    install_once(manifest, HOME / "node", ["npm", "install", "--no-package-lock", "--no-audit", "--no-fund"])
-    return {"Node.js": output("node", "--version")[1:], **json.loads(manifest.read_text())["dependencies"]}
 
 
 def python() -> Versions:

@@ -61,8 +61,8 @@ def free(
 
 
 def warm_up(clients: list[Client], workers: int = 1) -> None:
-    """Opens connections, loads scripts, and gives a JIT compiler time to finish."""
-    free(clients, workers, 1.5 if clients[0].library.language == "node" else 0.1)
+    """Opens connections and loads scripts."""
+    free(clients, workers, 0.1)
 
 
 def memory(server: Redis, client: Client, count: int) -> Metrics:

@@ -11,9 +11,9 @@ from .tables import curves, number
 
 WIDTH = 760
 GRID = "#d8dee4"
-PALETTE = ("#cf222e", "#57606a", "#0969da", "#9a6700", "#8250df", "#1a7f37", "#bf3989", "#1b7c83", "#bc4c00")
+PALETTE = ("#cf222e", "#57606a", "#0969da", "#9a6700", "#8250df", "#1a7f37", "#1b7c83", "#bc4c00")
 COLORS = dict(zip(ALL, PALETTE, strict=True))
-CURVE_COLORS = ("#cf222e", "#9a6700", "#8250df", "#bf3989", "#1b7c83", "#0969da", "#1a7f37")
+CURVE_COLORS = ("#cf222e", "#9a6700", "#8250df", "#bf3989", "#1b7c83")
 ROW = 22
 PANEL = 290
 

@@ -88,7 +88,7 @@ def wait_until_idle(*processes: Process) -> None:
     raise processes[0].error("did not become idle")
 
 
-def output(*command: str | Path, timeout: float = TIMEOUT) -> str:
+def output(*command: str | Path) -> str:
     """Runs a short command, detached from the terminal, and returns what it prints."""
     done = subprocess.run(
         command,
@@ -96,7 +96,7 @@ def output(*command: str | Path, timeout: float = TIMEOUT) -> str:
         capture_output=True,
         text=True,
         env=ENVIRONMENT,
-        timeout=timeout,
+        timeout=TIMEOUT,
         check=False,
         start_new_session=True,
     )

@@ -22,7 +22,6 @@ CLIENT_PER_CALLER = "client CPU µs per caller"
 CPU = "client and server CPU ms/s"
 RECOVERY = "ms from kill to grant"
 REQUESTS_PER_CYCLE = "requests per cycle"
-RELATIVE_TIME = "relative time"
 BYTES_PER_NAME = "bytes per name"
 STEADY_MEMORY = "MB at 100 names/s"
 

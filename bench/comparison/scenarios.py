@@ -1,7 +1,6 @@
 """The scenarios: which servers and clients each one starts, and what it measures."""
 
 import math
-import re
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -23,9 +22,7 @@ from . import (
     quorum,
 )
 from .clients import LIBRARIES, Client, library_of
-from .install import TARGET
-from .processes import TIMEOUT, BenchError, output, wait_until_idle
-from .results import CYCLES, RELATIVE_TIME
+from .processes import wait_until_idle
 from .run import WARM_UP_SECONDS, Measurement, Run
 from .servers import Consul, DelayedRedis, Etcd, Postgres, Redis, with_replicas
 
@@ -225,19 +222,6 @@ def sqlite(run: Run) -> None:
         run.interleave(case, {"leasehold": measurement})
 
 
-def postgres(run: Run, delay: float = 0) -> None:
-    """Each round is a run of the benchmark `postgres`, which interleaves rounds of its own."""
-    for _ in range(run.rounds):
-        options = ["--delay", str(delay)] if delay else []
-        printed = output(TARGET / "release/postgres", "free", *options, timeout=10 * TIMEOUT)
-        for tasks, table in re.findall(r"^(\d+) tasks .*\n((?:.+\n?)+)", printed, re.MULTILINE):
-            for label, cycles, time in re.findall(r"(\S.*?) +(\d+)  ([\d.]+) \(", table):
-                name = label.replace("Leasehold", "leasehold")
-                run.record(tasks, name, {CYCLES: float(cycles), RELATIVE_TIME: float(time)})
-        if not run.cases:
-            raise BenchError(f"found no figures in:\n{printed}")
-
-
 @dataclass(frozen=True)
 class Scenario:
     title: str
@@ -260,14 +244,14 @@ ALL = tuple(name for name in FREE if name != "raw-token")
 WAITING = tuple(name for name in ALL if name != "raw")
 NOTIFIED = tuple(name for name in WAITING if not LIBRARIES[name].polls)
 NOTIFYING = ("raw", *NOTIFIED)
-RENEWING = (*NOTIFIED, "rslock", "node-redlock")
+RENEWING = (*NOTIFIED, "rslock")
 BLOCKING = ("leasehold", "raw", "raw-token")
 RUST = ("leasehold", "raw", "rslock")
 TOKENS = ("leasehold", "raw-token", "rslock")
 DROPPED = ("leasehold", "rslock")
 LIMITED = ("leasehold", "rslock")
 PYTHON = ("pyleasehold", "redis-py", "python-redis-lock")
-QUORUM = (*BLOCKING, "rslock", "redsync", "node-redlock")
+QUORUM = (*BLOCKING, "rslock", "redsync")
 COMMANDS = ("leasehold", "flock", "consul", "etcdctl")
 LOADS = "lock, processes, load"
 
@@ -367,13 +351,9 @@ SCENARIOS = {
     "reclaim": Scenario("Reclaims in the default grace period", "store, locks", grace.reclaim, OURS, 3, 1),
     "faults": Scenario("Faults", "fault", faults.compare, faults.CLIENTS, 20, 1),
     "features": Scenario("Each feature", "store, feature", features.compare, (*OURS, PYTHON[0]), 5, 0.04),
-    "postgres": Scenario("PostgreSQL", "tasks", postgres, OURS, 3, 1),
     "durable": Scenario(
         "Free locks with durable commits", "case", durable.free, (*OURS, *durable.PEERS), 5, 0.3
     ),
     "durable-waiting": Scenario("Waiting with durable commits", "case", durable.waiting, OURS, 1, 1),
     "durable-rush": Scenario("A rush with durable commits and max_queue", "rate", durable.rush, OURS, 1, 5),
-    "delayed-postgres": Scenario(
-        "PostgreSQL, 1 ms away", "tasks", partial(postgres, delay=DELAY), OURS, 1, 1
-    ),
 }

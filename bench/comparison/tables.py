@@ -20,7 +20,6 @@ from .results import (
     PER_GRANT,
     PER_HAND_OFF,
     RECOVERY,
-    RELATIVE_TIME,
     REQUESTS_PER_CYCLE,
     SERVER_PER_HAND_OFF,
     SERVER_PER_LOCK,
@@ -83,8 +82,6 @@ FIGURES = (
     ("current-thread runtime, direct=yes: time", "current-thread", "1", P50, "leasehold, direct=yes", "raw"),
     ("lock and spawn: time", "spawn", "1", P50, SPAWN, RUN),
     ("lock and spawn: requests", "spawn", "1", REQUESTS_PER_CYCLE, SPAWN, RUN),
-    ("PostgreSQL, 1 task: time", "postgres", "1", RELATIVE_TIME, "leasehold", "ShedLock's statements"),
-    ("PostgreSQL, 64 tasks: time", "postgres", "64", RELATIVE_TIME, "leasehold", "ShedLock's statements"),
     ("Python, free lock: time", "python", "with", P50, "pyleasehold", "redis-py"),
     ("Python, free lock in asyncio: time", "python", "async with", P50, "pyleasehold", "redis-py"),
     ("Python, hand-off: time", "python", "hand-off", P50, "pyleasehold", "python-redis-lock"),
@@ -97,8 +94,6 @@ CURVES = {
     "dropped": ("dropped", "rslock"),
     "delayed-dropped": ("dropped, 1 ms away", "rslock"),
     "service": ("service, 1 ms away", "rslock"),
-    "postgres": ("PostgreSQL", "ShedLock's statements"),
-    "delayed-postgres": ("PostgreSQL, 1 ms away", "ShedLock's statements"),
 }
 
 Row = dict[str, str]
@@ -200,14 +195,10 @@ def figure_rows(results: Results) -> Iterator[Row]:
 
 def curves(results: Results) -> dict[str, dict[int, float]]:
     """Leasehold's throughput relative to its peer, by label and number of workers."""
-
-    def relative(case: Case, peer: str) -> float:
-        if RELATIVE_TIME in case["leasehold"][0]:
-            return 1 / median(case["leasehold"], RELATIVE_TIME)
-        return statistics.median(ratios(case, peer, CYCLES))
-
     return {
-        label: {int(workers): relative(case, peer) for workers, case in cases.items()}
+        label: {
+            int(workers): statistics.median(ratios(case, peer, CYCLES)) for workers, case in cases.items()
+        }
         for scenario, (label, peer) in CURVES.items()
         if (cases := results.scenarios.get(scenario)) and {"leasehold", peer} <= cases["1"].keys()
     }

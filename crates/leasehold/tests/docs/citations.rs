@@ -43,7 +43,7 @@ fn paths_cited_by_pages_exist() {
 
 #[test]
 fn pages_cited_by_comments_and_messages_exist() {
-    let folders = [".github", "bench/src", "packaging", "python/src", "scripts"];
+    let folders = [".github", "packaging", "python/src", "scripts"];
     let mut sources = folders.map(|folder| files(folder, "")).concat();
     sources.retain(|file| !file.contains("__pycache__"));
     sources.extend(files("python/pyleasehold", ".py"));
