@@ -1,5 +1,7 @@
 //! Sends a claim again at once, if its reply is lost, comes too late or asks for a new id.
 
+use std::time::Duration;
+
 use crate::acquire::options::{Progress, WaitOptions};
 use crate::acquire::pending::{Answer, PendingClaim};
 use crate::clock::Now;
@@ -20,18 +22,20 @@ pub(super) async fn until_usable(
     loop {
         tries += 1;
         let reply = pending.send_once(options.deadline, tries > 1).await?;
+        let left = match &reply {
+            Ok(Answer::Granted(grant, sent)) => time_left(pending.keeper, grant, *sent),
+            _ => Duration::ZERO,
+        };
         // The crowd dates an answer when it is told, so this cannot wait for the renewal below.
-        if matches!(&reply, Ok(Answer::Granted(grant, sent)) if !has_expired(pending.keeper, grant, *sent)) {
+        if !left.is_zero() {
             options.tell(Progress::Granted(pending.sent));
         }
         // Each branch returns, or gives the error to report if sending again does not help.
         let error = match reply {
             // The reply took longer than the lease, so another claim may have the lock by now. The next reply
             // shows whether it is still ours.
-            Ok(Answer::Granted(grant, sent)) if has_expired(pending.keeper, &grant, sent) => {
-                too_slow(pending)
-            }
-            Ok(Answer::Granted(grant, sent)) if is_nearly_over(pending, &grant, sent) => {
+            Ok(Answer::Granted(..)) if left.is_zero() => too_slow(pending),
+            Ok(Answer::Granted(grant, sent)) if is_too_short(pending, left) => {
                 match Box::pin(renew_first(pending.keeper, pending.claim(), grant, sent)).await {
                     Some((grant, sent)) => return Ok(Answer::Granted(grant, sent)),
                     None => start_over(pending, too_slow(pending)).await?,
@@ -61,14 +65,17 @@ pub(super) async fn until_usable(
     }
 }
 
-fn has_expired(keeper: &Keeper, grant: &Grant, sent: Now) -> bool {
-    valid_until(sent.boot, grant.ttl) <= keeper.clock().now()
+fn time_left(keeper: &Keeper, grant: &Grant, sent: Now) -> Duration {
+    valid_until(sent.boot, grant.ttl).since(keeper.clock().now())
 }
 
 /// Whether less than a third of the lease is left. Resending a claim does not extend a grant, and a store
 /// with several nodes may have held one of them for long. A hand-off may grant only the default TTL.
 pub(super) fn is_nearly_over(pending: &PendingClaim<'_>, grant: &Grant, sent: Now) -> bool {
-    let left = valid_until(sent.boot, grant.ttl).since(pending.keeper.clock().now());
+    is_too_short(pending, time_left(pending.keeper, grant, sent))
+}
+
+fn is_too_short(pending: &PendingClaim<'_>, left: Duration) -> bool {
     left < pending.claim().ttl.min(DEFAULT_TTL) / 3
 }
 
@@ -86,7 +93,7 @@ async fn renew_first(keeper: &Keeper, claim: &Claim, grant: Grant, granted: Now)
         Some(Ok(Renewal::Lost)) => return None,
         Some(Err(_)) | None => (grant, granted),
     };
-    (!has_expired(keeper, &grant, sent)).then_some((grant, sent))
+    (!time_left(keeper, &grant, sent).is_zero()).then_some((grant, sent))
 }
 
 /// Takes a new id because of `error`, and returns what to report if that does not help.

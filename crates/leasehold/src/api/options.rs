@@ -445,6 +445,11 @@ impl LockOptions {
         }
     }
 
+    /// Whether a claim's record says more than which process has sent it.
+    pub(super) fn adds_to_record(&self) -> bool {
+        self.owner.is_some() || self.label.is_some() || !self.metadata.is_empty()
+    }
+
     /// Removes every limit on waiting and holding.
     pub(super) fn clear_limits(&mut self) {
         (self.max_wait, self.max_queue, self.retry) = Default::default();

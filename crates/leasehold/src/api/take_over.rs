@@ -99,14 +99,17 @@ impl Mutex {
         if breaking::hold_of(&**store, &old.name, old.id).await?.is_none() && is_lost(&**store, old).await? {
             return Ok(None);
         }
-        let Terms { ttl, renew, max_hold, uncut_ttl } = self.options.terms(&old.name, &store.guarantees())?;
+        let guarantees = store.guarantees();
+        let Terms { ttl, renew, max_hold, uncut_ttl } = self.options.terms(&old.name, &guarantees)?;
         let mut claim = Claim::new(old.name.clone(), clock::claim_id(), ttl)
             .with_mode(old.mode)
             .with_renewals(true)
             .with_binding(Binding::Expiry)
             .with_record(self.record()?);
         claim.beyond_grace = *beyond_grace;
-        self.keeper.add_tenure(&mut claim);
+        if guarantees.has_reclaims() {
+            claim.add_tenure();
+        }
         let armed = Unconfirmed(&self.keeper, &claim);
         let Revoked::Revoked(_) = store.revoke(old, &claim).await.map_err(Error::for_new_claim)? else {
             return Ok(None);
@@ -114,6 +117,7 @@ impl Mutex {
         let sent = self.clock().read();
         let Some(grant) = confirm(&**store, &claim).await.map_err(after_revocation)? else { return Ok(None) };
         let received = ReceivedGrant { grant, sent, state: ClaimState::default() };
+        claim.begin_tenure();
         let lock = self.keeper.keep(&claim, &received, renew, max_hold);
         lock.state().lease.uncut_ttl = uncut_ttl;
         std::mem::forget(armed);

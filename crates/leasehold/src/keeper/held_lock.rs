@@ -308,7 +308,7 @@ impl HeldLock {
     /// Ends the right to reclaim the lock. Call this method before sending the release.
     pub(crate) fn end_tenure(&self) {
         if let Some(tenure) = self.held.tenure_in(Stage::Held) {
-            tenure.end(if self.status() == Status::Lost { Stage::Lost } else { Stage::Finished });
+            tenure.end(if self.expiry().is_err() { Stage::Lost } else { Stage::Finished });
         }
     }
 
@@ -408,7 +408,7 @@ impl HeldLock {
 
     /// Waits until no renewal is in flight.
     pub(crate) async fn idle(&self) {
-        loop {
+        while self.state().in_flight {
             let notified = self.changed.notified();
             tokio::pin!(notified);
             notified.as_mut().enable();

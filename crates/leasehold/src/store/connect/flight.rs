@@ -62,8 +62,8 @@ impl<T: Clone + Send + Sync + 'static> Flight<T> {
         self.0.outcome.get().cloned().flatten().unwrap_or_else(|| Err(runtime_shut_down()))
     }
 
-    fn value(&self) -> Option<T> {
-        self.0.outcome.get()?.as_ref()?.as_ref().ok().cloned()
+    fn value(&self) -> Option<&T> {
+        self.0.outcome.get()?.as_ref()?.as_ref().ok()
     }
 
     /// Whether it is running, or has an outcome that `is_current`.
@@ -98,12 +98,18 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
 
     /// What the latest attempt has produced, if it has succeeded.
     pub(crate) fn value(&self) -> Option<T> {
-        locked(&self.0).as_ref()?.value()
+        locked(&self.0).as_ref()?.value().cloned()
+    }
+
+    /// Whether there is a [`value`](Self::value) that passes `test`. This saves cloning it.
+    #[allow(dead_code, reason = "only Redis asks this for every lock")]
+    pub(crate) fn has_value(&self, test: impl FnOnce(&T) -> bool) -> bool {
+        locked(&self.0).as_ref().and_then(Flight::value).is_some_and(test)
     }
 
     /// Forgets the [`value`](Self::value) if it `is_obsolete`. Returns whether it did.
     pub(crate) fn discard_if(&self, is_obsolete: impl FnOnce(T) -> bool) -> bool {
-        locked(&self.0).take_if(|flight| flight.value().is_some_and(is_obsolete)).is_some()
+        locked(&self.0).take_if(|flight| flight.value().cloned().is_some_and(is_obsolete)).is_some()
     }
 }
 

@@ -36,11 +36,13 @@ impl Ledger {
     }
 
     fn update<T>(&self, id: ClaimId, ttl: Duration, change: impl FnOnce(&mut ClaimState) -> T) -> T {
-        let (now, mut book) = (clock::now(), self.book());
-        let output = book.table.update((id, ttl), now, change);
-        let followers = std::mem::take(&mut book.followers);
-        drop(book);
-        followers.into_iter().for_each(wake);
+        let mut book = self.book();
+        let output = book.table.update((id, ttl), clock::now, change);
+        if !book.followers.is_empty() {
+            let followers = std::mem::take(&mut book.followers);
+            drop(book);
+            followers.into_iter().for_each(wake);
+        }
         output
     }
 

@@ -1,6 +1,7 @@
 //! Stores the claims of one client that are worth remembering. This module does no I/O, and takes the time as
 //! an argument.
 
+use std::collections::hash_map::Entry as Slot;
 use std::time::Duration;
 
 use super::claim::{ClaimState, Standing};
@@ -21,6 +22,12 @@ struct Entry {
     until: Instant,
 }
 
+impl Entry {
+    fn new() -> Self {
+        Self { state: ClaimState::default(), until: Instant::since_boot(Duration::ZERO) }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Table {
     entries: Swept<HashMap<ClaimId, Entry>>,
@@ -33,24 +40,27 @@ impl Table {
 
     /// Returns the state of a claim at the start of a call. A claim is kept while a call is in flight.
     pub(super) fn begin(&mut self, id: ClaimId) -> &mut ClaimState {
-        let new = Entry { state: ClaimState::default(), until: Instant::since_boot(Duration::ZERO) };
-        &mut self.entries.entry(id).or_insert(new).state
+        &mut self.entries.entry(id).or_insert_with(Entry::new).state
     }
 
     /// Applies `change`, and then forgets the claim or sets how long it is kept.
     pub(super) fn update<T>(
         &mut self,
         (id, ttl): (ClaimId, Duration),
-        now: Instant,
+        now: impl FnOnce() -> Instant,
         change: impl FnOnce(&mut ClaimState) -> T,
     ) -> T {
-        let entry = self.entries.entry(id).or_insert(Entry { state: ClaimState::default(), until: now });
-        let output = change(&mut entry.state);
-        let state = entry.state;
+        let mut entry = match self.entries.entry(id) {
+            Slot::Occupied(entry) => entry,
+            vacant @ Slot::Vacant(_) => vacant.insert_entry(Entry::new()),
+        };
+        let output = change(&mut entry.get_mut().state);
+        let state = entry.get().state;
         if state.is_blank() {
-            self.entries.remove(&id);
+            entry.remove();
             return output;
         }
+        let (entry, now) = (entry.into_mut(), now());
         let expects_more = state.is_spent() || state.is_suspect() || !state.is_clear() && state.has_queued();
         let kept_for = if expects_more { LONG_RETENTION } else { RETENTION };
         entry.until = now.plus(kept_for).plus(if state.is_clear() { Duration::ZERO } else { ttl });

@@ -63,10 +63,10 @@ fn message_releases_only_a_claim_that_nobody_relies_on() {
 fn claims_that_are_never_released_are_forgotten_and_queued_ones_last() {
     let (mut table, start) = (Table::default(), Instant::since_boot(Duration::ZERO));
     let handed = clock::claim_id();
-    table.update((handed, TTL), start, |state| state.handed_off(&GRANT));
+    table.update((handed, TTL), || start, |state| state.handed_off(&GRANT));
     for second in 0..3000 {
         let now = start.plus(Duration::from_secs(second));
-        table.update((clock::claim_id(), TTL), now, |state| state.granted(&GRANT));
+        table.update((clock::claim_id(), TTL), || now, |state| state.granted(&GRANT));
     }
     assert!(table.len() <= 256 && table.get(handed).is_some(), "{}", table.len());
 }

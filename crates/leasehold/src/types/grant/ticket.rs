@@ -24,7 +24,8 @@ pub struct Ticket {
     /// Identifies the store's connection at the time; 0 if the store does not need it.
     pub session: u64,
     ahead: Option<u64>,
-    holder: Option<Holder>,
+    /// Boxed, because every reply to a claim has the size of a ticket.
+    holder: Option<Box<Holder>>,
     is_queued: bool,
     /// Whether so many claims of this process wait for the lock that they should time out in cohorts. Only a store
     /// that batches withdrawals sets it, in its reply to the claim.
@@ -72,7 +73,7 @@ impl Ticket {
     /// Sets the current holder.
     #[must_use]
     pub fn with_holder(mut self, holder: Option<Holder>) -> Self {
-        self.holder = holder;
+        self.holder = holder.map(Box::new);
         self
     }
 
@@ -96,6 +97,6 @@ impl Ticket {
 
     /// The holder, as last reported by the store.
     pub fn holder(&self) -> Option<&Holder> {
-        self.holder.as_ref()
+        self.holder.as_deref()
     }
 }

@@ -130,6 +130,11 @@ pub struct Claim {
 impl Claim {
     /// An exclusive claim that is bound to the process, neither queues nor renews, and has an empty record.
     pub fn new(name: Name, id: ClaimId, ttl: Duration) -> Self {
+        Self::recording(name, id, ttl, Arc::from("{}"))
+    }
+
+    /// Like [`new`](Self::new), but with this record.
+    pub(crate) fn recording(name: Name, id: ClaimId, ttl: Duration, record: Arc<str>) -> Self {
         Self {
             name,
             id,
@@ -142,12 +147,24 @@ impl Claim {
             on_node: false,
             binding: Binding::Process,
             renewed: false,
-            record: Arc::from("{}"),
+            record,
             tenure: None,
             beyond_grace: false,
             is_copy: false,
             time_left: Duration::MAX,
             patience: Duration::ZERO,
+        }
+    }
+
+    /// Prepares for reclaims, on a store that may have a grace period.
+    pub(crate) fn add_tenure(&mut self) {
+        self.tenure = Some(Tenure::new(self.record.clone(), self.tokens));
+    }
+
+    /// Lets the guard of this claim reclaim its lock from now on, if the claim has a tenure.
+    pub(crate) fn begin_tenure(&self) {
+        if let Some(tenure) = &self.tenure {
+            tenure.begin();
         }
     }
 
