@@ -43,7 +43,7 @@ class Bridge:
     """The calls of one loop. It has no reference to the loop while there are none."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.process = os.getpid()
+        self.process = _native.process_id()
         self.numbers = itertools.count()
         self.callbacks: dict[int, Callable[[], object]] = {}
         # The last known end of each watched lease, and when they are next checked, by the loop's clock.
@@ -201,6 +201,6 @@ _bridges: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Bridge] = weakref
 def running() -> Bridge:
     loop = asyncio.get_running_loop()
     bridge = _bridges.get(loop)
-    if bridge is None or bridge.process != os.getpid():
+    if bridge is None or bridge.process != _native.process_id():
         bridge = _bridges[loop] = Bridge(loop)
     return bridge

@@ -79,9 +79,9 @@ def _program() -> str:
 def prepare() -> None:
     """Runs before each request."""
     global _prepared_in
-    if _prepared_in == os.getpid():
+    if _prepared_in == _native.process_id():
         return
-    _prepared_in = os.getpid()
+    _prepared_in = _native.process_id()
     _native.name_program(_program().encode(errors="replace"))
     forward_logs()
     # A child of `multiprocessing` can skip `atexit`, and forgets its parent's finalizers.

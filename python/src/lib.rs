@@ -41,7 +41,7 @@ mod _native {
     #[pymodule_export]
     use crate::options::{Options, Schedule, encode_names, seconds, show_name};
     #[pymodule_export]
-    use crate::process::{after_fork, before_fork, name_program};
+    use crate::process::{after_fork, before_fork, name_program, process_id};
     #[pymodule_export]
     use crate::store::Store;
     #[pymodule_export]

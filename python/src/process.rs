@@ -69,6 +69,12 @@ thread_local! {
     static SUSPENDED: RefCell<Option<Owned<Suspended>>> = const { RefCell::new(None) };
 }
 
+/// Like `os.getpid`, but without a system call.
+#[pyfunction]
+pub(crate) fn process_id() -> u32 {
+    process()
+}
+
 /// Closes SQLite's connections, which must not cross a fork.
 #[pyfunction]
 pub(crate) fn before_fork(py: Python<'_>) {
