@@ -23,6 +23,27 @@ AMENDMENTS: dict[str, str] = {
         if not ClockKey__known.token or token > now + 100000 then""",
     # Only a cluster migrates slots.
     "token == 0 and Reply__is_error(": "token == 0 and CLOCK_KEY ~= 'leasehold:clock' and Reply__is_error(",
+    # The shortcut for a batch reads the clock key first, and leaves the batch to the rules unless the time is past it.
+    "local ClockKey__known = (nil)": "local ClockKey__known, fetched",
+    "local text = redis.pcall(": "local text = fetched or redis.pcall(",
+    "local period, after_prefix =": """
+        if not is_on_node then
+          local is_allowed, text = pcall(redis.pcall, 'GET', CLOCK_KEY)
+          fetched = is_allowed and text
+          local digits = '^' .. string.rep('%d', 16) .. '$'
+          local is_behind = type(fetched) == 'string' and string.find(text, digits) and text < token
+          if not is_behind and type(fetched) ~= 'table' then return end
+        end
+        local function catch_up()
+          if type(fetched) == 'table' then return false end
+          if ClockKey__known and ClockKey__known.token >= now then return true end
+          if select(2, pcall(redis.pcall, 'SETRANGE', CLOCK_KEY, '0', token)) ~= 16 then return false end
+          ClockKey__known = {token = now}
+          return true
+        end
+        local period, after_prefix =""",
+    "elseif not is_on_node and ClockKey__floor(now) then": "elseif false then",
+    "ClockKey__cover(now, token, fence_key, now)": "catch_up()",
 }
 
 Texts = dict[tuple[str, str], str]

@@ -194,6 +194,8 @@ fn batch_that_would_wait_takes_the_shortcut_for_its_free_locks() {
         let call = format!("EVALSHA {digest} 4 {keys} lh1:{id:031}a: lh1:{id:031}b: {{}} 600000 {options}");
         server.cli(&call.split(' ').collect::<Vec<_>>())
     };
+    // The rules create the clock key, which the shortcut needs.
+    acquire(["y", "z"], 0);
     let reply = acquire(["a", "b"], 1);
     assert!(reply.parse::<u64>().is_ok(), "only the shortcut answers with one token for all: {reply}");
     acquire(["b", "c"], 2);

@@ -19,22 +19,19 @@ function FreeBatch.prepare(count, now, token)
   -- A claim that is willing to wait is eligible too, because it does not queue for a free lock.
   local is_plain = options == '' or is_on_node or string.sub(options, 1, Options.START_BYTES) == Options.START_WAITING
   if not is_plain or #ttl > Lifetime.USUAL_LEASE_DIGITS or #token ~= Token.DIGITS then return nil end
+  -- Otherwise a name may have had a later token, in a fence that has expired.
+  if not (is_on_node or ClockKey.is_behind(token)) then return nil end
 
   local period, after_prefix = string.sub(token, 1, Token.PERIOD_DIGITS), token .. Value.BEFORE_RECORD .. record
   local is_covered
 
   return function(index, fence)
-    if fence then
-      if #fence ~= Token.DIGITS or fence <= period or fence >= token then return false end
-    elseif not is_on_node and ClockKey.floor(now) then
-      -- The name may have had a later token, in a fence that has expired.
-      return false
-    end
+    if fence and (#fence ~= Token.DIGITS or fence <= period or fence >= token) then return false end
 
     local lock_key, fence_key = KEYS[index], KEYS[count + index]
     local was_free = redis.pcall('SET', lock_key, ARGV[index] .. after_prefix, 'NX', 'GET', 'PX', ttl) == false
     if not was_free then return false end
-    if is_covered == nil then is_covered = not is_on_node and ClockKey.cover(now, token, fence_key, now) end
+    if is_covered == nil then is_covered = not is_on_node and ClockKey.catch_up(now, token) end
     if FreeLock.write_fence(fence_key, fence, token, ttl, is_covered, is_on_node) then return true end
 
     -- Undo the grant, because a token that the fence does not record could be issued again.
