@@ -163,6 +163,6 @@ fn probe_for_counting_adds_no_round_trip_to_connecting() {
         // The question about the default grace period is a concurrent write, which would blur the count.
         let _locks = connect(&(proxy.url() + "?grace=off"));
         assert_eq!(proxy.count(|command| command.contains("NUMSUB")), probes);
-        assert_eq!(proxy.round_trips(), 4, "{:?}", proxy.commands());
+        assert_eq!(proxy.round_trips(), 3, "{:?}", proxy.commands());
     }
 }
