@@ -80,6 +80,8 @@ thread_local! {
     /// By the nanosecond at which they fire, which is unique.
     static TIMERS: RefCell<BTreeMap<u64, Waker>> = RefCell::default();
     static WOKEN: RefCell<Vec<u64>> = RefCell::default();
+    /// The tasks that wakers start while the scheduler fires their timers, as those of a direct socket do.
+    static ADDED_BY_TIMERS: RefCell<Vec<(Machine, Executor, Work)>> = RefCell::default();
     /// Never dropped, because a coroutine that has not ended would be unwound.
     static IDLE_THREADS: RefCell<Vec<ManuallyDrop<Thread>>> = RefCell::default();
     static NEXT_POLL: Cell<Option<(Work, Waker)>> = Cell::default();
@@ -145,13 +147,9 @@ impl Wake for TaskWaker {
 }
 
 pub(crate) fn add(machine: Machine, executor: Executor, work: Work) {
-    STATE.with_borrow_mut(|state| {
-        state.last_id += 1;
-        let (id, progress) = (state.last_id, Progress::Idle(work));
-        let waker = Waker::from(Arc::new(TaskWaker(id)));
-        let task = Task { progress, waker, machine, executor, is_woken: true, not_before: Duration::ZERO };
-        state.tasks.insert(id, task);
-        state.ready.insert(id);
+    STATE.with(|state| match state.try_borrow_mut() {
+        Ok(mut state) => state.add(machine, executor, work),
+        Err(_) => ADDED_BY_TIMERS.with_borrow_mut(|added| added.push((machine, executor, work))),
     });
 }
 
@@ -220,10 +218,22 @@ fn fire_timers() -> Option<Duration> {
 }
 
 impl State {
+    fn add(&mut self, machine: Machine, executor: Executor, work: Work) {
+        self.last_id += 1;
+        let (id, progress) = (self.last_id, Progress::Idle(work));
+        let waker = Waker::from(Arc::new(TaskWaker(id)));
+        let task = Task { progress, waker, machine, executor, is_woken: true, not_before: Duration::ZERO };
+        self.tasks.insert(id, task);
+        self.ready.insert(id);
+    }
+
     /// Picks a task that can run, advancing the time if there is none.
     fn pick(&mut self) -> Option<u64> {
         loop {
             let mut next = fire_timers().unwrap_or(Duration::MAX);
+            for (machine, executor, work) in ADDED_BY_TIMERS.take() {
+                self.add(machine, executor, work);
+            }
             // The order of waking has no effect. In some of tokio's types it is random.
             for id in WOKEN.take() {
                 if let Some(task) = self.tasks.get_mut(&id) {

@@ -69,7 +69,7 @@ fn reader_that_is_not_polled_holds_up_no_other_reader() {
     }
 }
 
-/// A direct socket is also read on a timer, whose wake-ups must not keep postponing the limit.
+/// The timer of a direct socket must not wake its callers, because each wake-up would postpone the limit.
 #[test]
 fn caller_on_a_busy_thread_gives_up_on_a_silent_redis_near_its_limit() {
     scripted(async {

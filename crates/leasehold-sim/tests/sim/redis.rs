@@ -85,21 +85,51 @@ fn callers_that_share_a_socket_get_their_own_replies() {
 }
 
 #[test]
+fn claim_on_a_silent_direct_socket_is_sent_again() {
+    on_one(Redis::start, async |_, process| {
+        open_direct_socket(&process).await.hold(Up);
+        let reply = timeout_at(now().plus(secs(5)), process.locks.mutex("a").lock()).await;
+        assert!(matches!(reply, Some(Ok(_))), "{reply:?}");
+    });
+}
+
+#[test]
+fn jobs_that_a_closing_socket_has_not_sent_take_the_command_connection() {
+    on_one(Redis::start, async |_, process| {
+        open_direct_socket(&process).await.hold(Down);
+        let claims = ["a", "b", "c"].map(|name| claim(name, secs(30)));
+        let mut calls = claims.each_ref().map(|claim| process.store.acquire(claim));
+        assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
+        // The first two have left. A caller that gives up closes the socket.
+        let [first, _second, third] = calls;
+        drop(first);
+        let reply = timeout_at(now().plus(ms(100)), third).await;
+        assert!(matches!(reply, Some(Ok(Acquired::Granted(_)))), "{reply:?}");
+    });
+}
+
+#[test]
 fn claim_does_not_overtake_the_release_of_a_dropped_guard_on_another_path() {
     on_one(Redis::start, async |_, process| {
-        let direct = open_direct_socket(&process).await;
-        let mutex = process.locks.mutex("a").on_wait(|ticket| panic!("queued: {ticket:?}"));
-        let guard = mutex.lock().await.unwrap();
-        direct.hold(Up);
+        let (direct, command) = (open_direct_socket(&process).await, connections(process.machine)[0]);
+        let (mutex, first) = (process.locks.mutex("a"), take(&*process.store, &claim("a", secs(30))).await);
+        let hand_off = async {
+            sleep(ms(100)).await;
+            process.store.release(&first).await.unwrap();
+        };
+        let guard = join(mutex.lock(), hand_off).await.0.unwrap();
+        // Beside other calls, the release of a lock that was handed over takes the command connection.
+        direct.hold(Down);
+        let mut others = join_all(["b", "c"].map(|name| process.locks.mutex(name).try_lock()));
+        assert!((&mut others).now_or_never().is_none());
+        command.hold(Up);
         drop(guard);
-        // Under this load, claims take the command connection.
-        let others = join_all((0..10).map(|number| {
-            process.locks.mutex(format!("n{number}")).try_lock().map(NoneIfBusy::none_if_busy)
-        }));
         let delay = async {
             sleep(ms(100)).await;
-            direct.open(Up);
+            direct.open(Down);
+            command.open(Up);
         };
+        let mutex = mutex.on_wait(|ticket| panic!("queued: {ticket:?}"));
         drop(join(join(others, mutex.lock()), delay).await.0.1.unwrap());
     });
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Waker};
 
 use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 use leasehold::store::{Acquired, Held, Store, Woken};
 use leasehold::{ErrorKind, Locks, NoneIfBusy, Released, blocking, clock};
 use leasehold_chaos::cluster::Cluster;
@@ -145,6 +146,31 @@ fn direct_sockets_log_in_over_tls_and_unix_sockets() {
         let mut ours = clients.lines().filter(|client| client.contains("cmd=eval"));
         assert!(ours.all(|client| client.contains(" db=3 ") && client.contains(" user=u ")), "{clients}");
         drop(mutex);
+        eventually("the sockets are closed", || direct_sockets(&server) == 0);
+    }
+}
+
+#[test]
+fn claims_that_fill_the_send_buffer_block_nobody_and_all_arrive() {
+    let (server, runtime) = (RedisServer::builder().tls().unix_socket().start(), multi_thread(1));
+    let tls = format!("rediss://127.0.0.1:{}?ca={}&", server.tls_port(), server.ca_certificate().display());
+    // A Unix socket takes about 200 kB, and TCP on loopback 4 MB.
+    for (url, count) in [(format!("unix://{}?", server.socket().display()), 200), (tls, 2_000)] {
+        let locks = connect(&format!("{url}timeout=10m"));
+        until_direct(&server, || runtime.block_on(cycle(&locks, "a")));
+        let mutex =
+            |number| locks.mutex(format!("n{number}")).label(format!("{number:3000}")).ttl(ms(3_600_000));
+        let mut calls: Vec<_> = (0..count).map(|number| Box::pin(mutex(number).try_lock())).collect();
+        let _entered = runtime.enter();
+        server.pause();
+        assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
+        server.resume();
+        let guards = runtime.block_on(join_all(calls));
+        assert!(guards.iter().all(Result::is_ok));
+        assert_eq!(server.cli(&["KEYS", "*:gone:*"]), "", "no claim was sent twice");
+        drop(guards);
+        runtime.block_on(locks.close());
+        assert_eq!(server.cli(&["KEYS", "n*"]), "");
         eventually("the sockets are closed", || direct_sockets(&server) == 0);
     }
 }

@@ -25,7 +25,7 @@ fn claim_follows_the_release_on_its_socket_before_the_reply() {
     proxy.forget();
     server.pause();
     drop(first);
-    // This load would send any other claim to the command connection.
+    // Under this load, the claim shares a command.
     let mut others = Box::pin(join_all(
         (0..20).map(|number| locks.mutex(format!("n{number}")).try_lock().map(NoneIfBusy::none_if_busy)),
     ));

@@ -7,13 +7,13 @@ use futures_util::FutureExt;
 use futures_util::future::{join_all, poll_immediate};
 use leasehold::{ErrorKind, Guard, Locks, NoneIfBusy, Result};
 use leasehold_chaos::eventually;
-use leasehold_chaos::proxy::Fault;
+use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::RedisServer;
 
 use crate::direct::{cycle, service, were_direct};
 use crate::support::faults::ms;
 use crate::support::redis::current_thread;
-use crate::support::requests::redis::acquires;
+use crate::support::requests::redis::{acquires, releases};
 
 const CALLS: usize = 8;
 
@@ -83,8 +83,8 @@ fn busy_runtime_does_not_share_its_socket_with_another() {
     );
     assert!(busy.block_on(poll_immediate(&mut first)).is_none());
     reply.wait();
-    reply.release();
     other.block_on(cycle(&locks, "b"));
+    reply.release();
     assert!(busy.block_on(first).unwrap().is_some());
     let connection = |name| proxy.commands().into_iter().find(|it| acquires(name)(it)).unwrap().connection;
     assert_ne!(connection("a"), connection("b"));
@@ -129,26 +129,55 @@ fn forbidden_name_fails_alone() {
     let mut results = runtime.block_on(try_all(&server, &locks));
     assert_eq!(results.remove(2).unwrap_err().kind(), ErrorKind::Rejected);
     assert_eq!(were_granted(&results), [true; CALLS - 1]);
-    assert_eq!(were_direct(&proxy, acquires("n2")), [true]);
+    assert_eq!(were_direct(&proxy, acquires("n2")).iter().min(), Some(&true));
 }
 
 #[test]
-fn large_claims_do_not_fill_the_send_buffer_of_a_frozen_server() {
+fn claims_of_many_tasks_share_commands() {
     let (server, proxy, locks, runtime) = service("?timeout=10m");
-    let mutex = |number| locks.mutex(format!("n{number}")).label(format!("{number:3000}"));
-    let mutexes: Vec<_> = (0..40).map(mutex).collect();
-    let (_entered, mut all) = (
-        runtime.enter(),
-        Box::pin(join_all(mutexes.iter().map(|mutex| mutex.try_lock().map(NoneIfBusy::none_if_busy)))),
-    );
     server.pause();
-    assert!(all.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    let tasks = runtime.spawn(async move {
+        join_all((0..64).map(|number| tokio::spawn(locks.mutex(format!("n{number}")).try_lock()))).await
+    });
+    let is_claim = |command: &Command| command.is_script() && command.contains("\"host\"");
+    let claims = |command: &Command| command.args.iter().filter(|it| it.starts_with(b"lh1:")).count();
+    eventually("all have left", || proxy.commands().iter().map(claims).sum::<usize>() == 64);
+    let commands = were_direct(&proxy, is_claim);
     server.resume();
-    let guards = runtime.block_on(all);
-    assert_eq!(were_granted(&guards), [true; 40]);
-    let first_use = |number| were_direct(&proxy, |it| it.mentions(format!("n{number}")))[0];
-    assert!((1..=4).contains(&(0..40).filter(|number| first_use(*number)).count()));
-    runtime.block_on(cycle(&locks, "a"));
+    assert!(runtime.block_on(tasks).unwrap().into_iter().all(|task| task.unwrap().is_ok()));
+    assert!(commands.len() < 64 && !commands.contains(&false), "{commands:?}");
+}
+
+#[test]
+fn requests_that_wait_for_others_leave_although_the_only_worker_blocks() {
+    let (server, proxy, locks, runtime) = service("?timeout=10m");
+    let task = runtime.spawn(async move {
+        let guard = locks.mutex("a").lock().await.unwrap();
+        server.pause();
+        let mut claims = join_all(["b", "c", "d"].map(|name| locks.mutex(name).try_lock()));
+        assert!((&mut claims).now_or_never().is_none());
+        drop(guard);
+        proxy.wait_for(1, acquires("d"));
+        proxy.wait_for(1, releases("a"));
+        server.resume();
+        assert!(claims.await.iter().all(Result::is_ok));
+    });
+    pollster::block_on(task).unwrap();
+}
+
+#[test]
+fn claim_with_little_time_waits_for_no_other() {
+    let (server, proxy, locks, runtime) = service("?timeout=10m");
+    server.pause();
+    let task = runtime.spawn(async move {
+        let limits = [("a", 60_000), ("b", 60_000), ("urgent", 150), ("later", 60_000)];
+        let mut claims = join_all(limits.map(|(name, limit)| locks.mutex(name).lock_for(ms(limit))));
+        assert!((&mut claims).now_or_never().is_none());
+        proxy.wait_for(1, acquires("later"));
+        server.resume();
+        assert_eq!(proxy.count(|it| acquires("urgent")(it) && !it.mentions("later")), 1);
+    });
+    pollster::block_on(task).unwrap();
 }
 
 #[test]

@@ -3,18 +3,22 @@
 
 use std::io;
 use std::path::Path;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use tokio::runtime::{Handle, Id};
 
 use super::net::{DetachedStream, TcpStream};
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Reactor {}
 
 impl Reactor {
     pub(crate) fn current(_: bool, _: &Handle) -> Option<Self> {
         None
+    }
+
+    pub(crate) fn is_this_thread() -> bool {
+        false
     }
 
     pub(crate) fn runtime(&self) -> Option<Id> {
@@ -39,16 +43,11 @@ impl Readiness {
         match self.0 {}
     }
 
-    pub(crate) fn expect_reply(&mut self) {
+    pub(crate) fn poll_event(&mut self, _: &mut Context<'_>, _: &Handle) -> Poll<()> {
         match self.0 {}
     }
 
-    pub(crate) fn poll_read<T>(
-        &mut self,
-        _: &mut Context<'_>,
-        _: &Handle,
-        _: impl FnMut() -> Option<T>,
-    ) -> Poll<(T, bool)> {
+    pub(crate) fn watch_on_this_thread(&self, _: &Waker) {
         match self.0 {}
     }
 }

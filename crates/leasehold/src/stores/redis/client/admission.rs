@@ -6,9 +6,9 @@ use futures_util::future::join;
 use redis::{Cmd, Value};
 
 use super::Client;
-use super::batch::{Job, Operation, SendOptions};
 use super::connection::Connection;
 use super::granting::{REFRESH, REVOKE};
+use super::job::{Job, Operation, SendOptions};
 use crate::clock::{self, Instant};
 use crate::stores::redis::format::script::{ScriptRef, Variants};
 use crate::types::{Name, Result};

@@ -5,8 +5,8 @@ use std::io::Write;
 use redis::Value;
 
 use super::heartbeat::finish_hand_off;
-use crate::stores::redis::client::batch::{Job, SendOptions};
 use crate::stores::redis::client::error;
+use crate::stores::redis::client::job::{Job, SendOptions};
 use crate::stores::redis::client::{Client, Resend};
 use crate::stores::redis::format::keys::{Keys, value_prefix};
 use crate::stores::redis::state::waiting::HANDED_OFF;
