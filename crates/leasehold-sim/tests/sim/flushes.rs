@@ -308,7 +308,9 @@ fn reclaim_in_the_period_of_a_restart_does_not_hide_a_flush() {
                 (Holder::beside(&rival, Mode::Shared).await, Holder::renewed(&rival, Mode::Shared).await);
             sleep(ms(500) * step).await;
             restart_empty(&redis).await;
-            sleep(PERIOD.saturating_sub(ms(500))).await;
+            // A rival that reconnected after the flush would begin another period.
+            let left = grace_left(&rival).await;
+            sleep(left.saturating_sub(ms(500))).await;
             // Its next renewal comes after the period.
             let _late = late.extend().await;
             redis.flush();

@@ -176,5 +176,5 @@ fn slow_check_turns_no_try_away() {
 
 #[test]
 fn cluster_master_that_resumes_grants_no_held_lock() {
-    passes(scenario(Freeze(ms(100))), 2);
+    passes(scenario(Freeze(ms(100))), 8);
 }
