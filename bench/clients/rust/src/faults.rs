@@ -24,7 +24,11 @@ fn leasehold(runtime: &Runtime, url: &str) {
     let (locks, mut guards) = (runtime.block_on(leasehold::connect(url)).unwrap(), HashMap::new());
     crate::reply_to_requests(|request| match *request {
         ["try", name] => {
-            let granted = runtime.block_on(locks.mutex(name).try_lock()).ok();
+            // `--commits` also builds this with libraries whose `try_lock` returns an `Option`.
+            let granted = runtime
+                .block_on(locks.mutex(name).try_lock())
+                .ok()
+                .and_then(Option::<leasehold::Guard>::from);
             json!(granted.map(|guard| guards.insert(name.to_owned(), guard)).is_some())
         }
         ["check", name] => json!(guards[name].status() != Status::Lost),
