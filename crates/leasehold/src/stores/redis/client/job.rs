@@ -30,6 +30,7 @@ pub(super) enum Operation {
 
 /// One claim's part of a command.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Job {
     /// Set when the job is sent.
     pub(super) operation: Operation,
