@@ -1,5 +1,8 @@
 //! A Redis master that is replaced while it runs, with fixed seeds. Each test needs one of the rules for that.
 
+use std::cell::RefCell;
+
+use futures_util::future::join_all;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::{Locks, NoneIfBusy, Status};
 use leasehold_sim::backend::{Backend as _, add};
@@ -177,4 +180,25 @@ fn slow_check_turns_no_try_away() {
 #[test]
 fn cluster_master_that_resumes_grants_no_held_lock() {
     passes(scenario(Freeze(ms(100))), 8);
+}
+
+#[test]
+fn slow_check_keeps_the_order_of_waiters() {
+    scripted(async {
+        let named = Named::start(1, true);
+        named.promote();
+        Named::point_at(named.successor());
+        let process = Process::start(add(named.clone())).await;
+        set_distance(process.machine, named.successor().machine, ms(15));
+        let script = process.run(async |process| {
+            let (mutex, served) = (process.locks.mutex("a"), RefCell::new(Vec::new()));
+            mutex.run(async |_| ()).await.unwrap();
+            // The first call must check the master again.
+            sleep(secs(10)).await;
+            let wait = async |number| mutex.run(async |_| served.borrow_mut().push(number)).await.unwrap();
+            join_all((0..8).map(wait)).await;
+            assert!(served.borrow().is_sorted(), "{served:?}");
+        });
+        script.await;
+    });
 }

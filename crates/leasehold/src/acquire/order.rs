@@ -27,7 +27,7 @@ pub(super) enum Earlier {
 
 /// What this process had under way for the lock when a call began.
 pub(super) struct ProgramOrder {
-    /// The place of a waiting claim among the others, until it is first sent.
+    /// The place of a waiting claim among the others, until it is first answered.
     place: Option<Place>,
     /// Set if it had to wait there.
     rivals: Option<Rivals>,
@@ -55,7 +55,7 @@ impl ProgramOrder {
         let store = keeper.store();
         let called = keeper.clock().read();
         claim.time_left = deadline.since(called.boot);
-        let place = self.place.take();
+        let mut place = self.place.take();
         let turn = place.as_ref().and_then(|place| self.turn_to_await(place, &**store, claim, deadline));
         self.unsent = None;
         if turn.is_none() && !store.needs_prompt_polls(&claim.name) {
@@ -65,7 +65,9 @@ impl ProgramOrder {
                     return (Err(error), called);
                 }
             }
-            return (acquire_and_leave(&**store, claim, place).await, called);
+            let reply = acquire_and_leave(&**store, claim, &mut place).await;
+            self.place = place;
+            return (reply, called);
         }
         let unsent = (!is_repeated).then(|| self.unsent.insert(Unsent::default()).clone());
         let limit = called.boot.plus(MAX_WAIT.min(deadline.since(called.boot) / 2));
@@ -75,7 +77,6 @@ impl ProgramOrder {
         // 2. the claim's turn comes, but nobody sends it;
         // 3. the claims behind it wait, although the lock may be free.
         let sending = spawn_on(keeper.runtime(), async move {
-            let mut place = place;
             let are_released = match turn.zip(place.as_mut()) {
                 Some((turn, place)) => turn.wait(place, &clock, limit).await,
                 None => false,
@@ -83,14 +84,15 @@ impl ProgramOrder {
             if let Some(unsent) = unsent
                 && let Err(error) = unsent.prepare(&*store, &claim).await
             {
-                return (Err(error), called, are_released);
+                return (Err(error), called, are_released, None);
             }
             let sent = clock.read();
-            (acquire_and_leave(&*store, &claim, place).await, sent, are_released)
+            (acquire_and_leave(&*store, &claim, &mut place).await, sent, are_released, place)
         });
-        let Ok((reply, sent, are_released)) = sending.await else {
+        let Ok((reply, sent, are_released, place)) = sending.await else {
             return (Err(Error::unknown("the store did not reply")), called);
         };
+        self.place = place;
         if are_released {
             self.earlier = Earlier::None;
         }
@@ -160,10 +162,11 @@ impl Turn {
     }
 }
 
-/// Sends the claim, and lets the next one of its lane go when it has its answer.
-async fn acquire_and_leave(store: &dyn Store, claim: &Claim, place: Option<Place>) -> Result<Acquired> {
+/// Sends the claim, and lets the next one of its lane go when it has its answer. A [pause](Error::pause) is no answer:
+/// all claims would sit it out, and then be sent at once.
+async fn acquire_and_leave(store: &dyn Store, claim: &Claim, place: &mut Option<Place>) -> Result<Acquired> {
     let reply = store.acquire(claim).await;
-    if let Some(place) = place {
+    if let Some(place) = place.take_if(|_| !reply.as_ref().is_err_and(Error::is_pause)) {
         place.leave(&reply);
     }
     reply
