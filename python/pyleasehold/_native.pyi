@@ -28,6 +28,7 @@ __all__ = [
     "has_entries",
     "name_program",
     "offered",
+    "process_id",
     "queue_warning",
     "ring_for_errands",
     "seconds",
