@@ -18,7 +18,7 @@ use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scheduler::Executor;
 use leasehold_sim::scripted;
-use leasehold_sim::stores::redis::Named;
+use leasehold_sim::stores::redis::{Cluster, Named};
 
 fn scenario(event: Event) -> Scenario {
     Scenario { event, replicas: 1, ttl: secs(10), latency: ms(2) }
@@ -201,4 +201,29 @@ fn slow_check_keeps_the_order_of_waiters() {
         });
         script.await;
     });
+}
+
+#[test]
+fn caller_that_polls_late_after_a_slow_check_gets_a_free_lock() {
+    // The caller stops polling after each step of the check in turn.
+    for step in 1..12 {
+        scripted(async move {
+            let cluster = Cluster::with_replicas(1);
+            let (process, servers) = (Process::start(add(cluster.clone())).await, cluster.servers());
+            let script = process.run(async move |process| {
+                let mutex = process.locks.mutex("a");
+                mutex.run(async |_| ()).await.unwrap();
+                for server in servers {
+                    set_distance(process.machine, server, ms(15));
+                }
+                sleep(secs(10)).await;
+                let mut call = Box::pin(mutex.lock_for(secs(1)));
+                let early = timeout_at(now().plus(ms(5) * step), &mut call).await;
+                assert!(early.is_none());
+                sleep(secs(2)).await;
+                drop(call.await.unwrap());
+            });
+            script.await;
+        });
+    }
 }

@@ -71,7 +71,7 @@ impl Cluster {
     }
 
     /// Starts it with this many replicas of each master.
-    pub(crate) fn with_replicas(count: usize) -> Rc<Self> {
+    pub fn with_replicas(count: usize) -> Rc<Self> {
         favour_failovers();
         if plan().longest_grace().is_some() {
             let mut plan = (*plan()).clone();
