@@ -345,7 +345,7 @@ async fn a_thousand_free_names_take_few_commands() {
         let of = |line: &str| line.split_once("calls=")?.1.split(',').next()?.parse::<u64>().ok();
         stats.lines().filter(|line| line.starts_with("cmdstat_eval")).filter_map(of).sum::<u64>()
     };
-    let before = calls();
+    let (before, start) = (calls(), leasehold::clock::now());
     // Claims gather only while others are in flight, so a server that is faster than this thread would get more commands.
     server.pause();
     let locking = started(locks.all((0..1000).map(|n| format!("n{n}"))).ttl(secs(600)).lock());
@@ -359,7 +359,9 @@ async fn a_thousand_free_names_take_few_commands() {
     assert!(unlocking.await.iter().all(|(_, reply)| matches!(reply, Ok(Released::Released))));
     let released = calls() - before - taken;
     println!("1,000 names: {taken} commands to acquire, {released} to release");
-    assert!((1..=100).contains(&taken) && (1..=100).contains(&released), "{taken} and {released}");
+    // A direct socket also writes what it has gathered every 10 ms.
+    let few = 1..=100 + 100 * (leasehold::clock::now().since(start).as_secs() + 1);
+    assert!(few.contains(&taken) && few.contains(&released), "{taken} and {released}");
     assert_eq!(server.cli(&["EVAL", "return #redis.call('KEYS', 'n*')", "0"]).trim(), "0");
 }
 
