@@ -319,7 +319,7 @@ impl Session {
                     ("has_shortcut", Bool),
                     ("may_upgrade", Bool),
                 ],
-                &[&int4(1), &[1], &[1], &int8(1), &int4(8), &[u8::from(cluster.has_shortcut.get())], &[1]],
+                &[&int4(1), &[1], &[1], &int8(1), &int4(7), &[u8::from(cluster.has_shortcut.get())], &[1]],
             ),
             _ if sql.starts_with(GRACE_STATE) => {
                 Table::of_row(&[("may_upgrade", Bool), ("is_outdated", Bool)], &[&[1], &[0]])

@@ -124,22 +124,6 @@ async fn long_queue_caps_positions_but_keeps_its_limit_and_its_owners() {
 }
 
 #[tokio::test]
-async fn releasing_a_permit_reads_the_holders_only_once_if_nobody_waits() {
-    const RELEASE: &str = r#"submit('[{"item": 0, "verb": "release", "name": "a", "claim": "1"}]', NULL)"#;
-    for server in servers().await {
-        let mut admin = server.session();
-        admin.sql(&ROWS_READ.replace("^waiter", "^holder"));
-        admin.sql(
-            "INSERT INTO leasehold.holder
-             SELECT 'a', n::text::bytea, 'p1-1000', n, 0, 9e15, '' FROM generate_series(1, 1000) n",
-        );
-        let rows: u64 = admin.sql(&format!("SELECT rows_read($call${RELEASE}$call$)")).parse().unwrap();
-        assert_eq!(admin.sql("SELECT count(*) FROM leasehold.holder"), "999");
-        assert!(rows < 1_100, "{rows} rows");
-    }
-}
-
-#[tokio::test]
 async fn renewing_ten_thousand_readers_reads_no_more_rows_than_as_many_locks() {
     for server in servers().await {
         compare_renewals(&server);

@@ -126,7 +126,6 @@ CREATE OR REPLACE FUNCTION admit(lock_name bytea, now bigint, caller request = N
                       OUT hand_offs reply[], OUT granted holder) LANGUAGE plpgsql AS $$
 DECLARE
   held text;
-  held_permits bigint;
   taken bigint := 0;
   queued record;
   w waiter;
@@ -136,17 +135,7 @@ DECLARE
 BEGIN
   -- ShedLock's empty claim comes first. All other holders have the same kind of mode.
   SELECT mode INTO held FROM holder WHERE name = lock_name ORDER BY claim LIMIT 1;
-  IF held LIKE 'p%' THEN
-    -- The sum reads every holder, so it is skipped if there is nobody to admit.
-    IF caller.claim IS NULL THEN
-      PERFORM FROM waiter WHERE name = lock_name LIMIT 1;
-      IF NOT FOUND THEN RETURN; END IF;
-    END IF;
-    -- Most holders have the same mode, and comparing it is cheaper than parsing it.
-    held_permits := permits(held);
-    SELECT sum(CASE WHEN mode = held THEN held_permits ELSE permits(mode) END) INTO taken
-      FROM holder WHERE name = lock_name;
-  END IF;
+  IF held LIKE 'p%' THEN SELECT sum(permits(mode)) INTO taken FROM holder WHERE name = lock_name; END IF;
   FOR queued IN SELECT ctid, waiter FROM waiter WHERE name = lock_name ORDER BY place LOOP
     w := queued.waiter;
     is_waiting := is_alive(w.alive_until, now) OR w.claim IS NOT DISTINCT FROM caller.claim;

@@ -58,8 +58,7 @@ fn state(name: &str, installed: Option<&schema::Installed>) -> Finding {
         None => absent(format!("the schema {name} is not installed")),
         Some(installed) if !installed.has_version => absent(format!("the schema {name} has no rows")),
         Some(installed) if installed.functions != Functions::Current => {
-            let meaning = "locks work, but semaphores with many holders are slower. With a schema from before 0.1.9, \
-                           `show --graph NAME` can fail for a read-only role. One from before 0.1.6 \
+            let meaning = "locks work, but `show --graph NAME` can fail for a read-only role. A schema from before 0.1.6 \
                            can stop granting under overload. One of 0.1.0 is also slower, lowers \
                            remote_apply to on, and orders queues by a sequence: take a lock as its owner, or run the output of `leasehold schema`";
             Check("schema").note(format!("{name} is from an earlier release"), meaning)
